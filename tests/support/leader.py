@@ -22,6 +22,7 @@ from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
 from tiflow.security.principal import STRANGER, Caller
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
 WITHIN_S = 30.0
@@ -136,10 +137,10 @@ class Stage:
         found = [one for message in self.received for one in message.assignments.assignments]
         return [one for one in found if job_id in ("", one.job_id)]
 
-    def event(self, index: int, kind: str = "succeeded", job_id: str = "j", **fields: Any) -> pb.TaskEvent:
+    def event(self, index: int, cause: int = Cause.SUCCEEDED, job_id: str = "j", **fields: Any) -> pb.TaskEvent:
         """Return an event of the newest assignment of a task."""
         *_, newest = (one for one in self.assignments(job_id) if one.start <= index < one.stop)
-        return pb.TaskEvent(fence=newest.fence, start=index, stop=index + 1, kind=kind, **fields)
+        return pb.TaskEvent(fence=newest.fence, start=index, stop=index + 1, cause=cause, **fields)
 
     def send(self, seq: int, *events: pb.TaskEvent, may_wait: bool = False) -> None:
         self.sent.put_nowait(pb.ExecutorMessage(events=pb.Events(seq=seq, events=events, may_wait=may_wait)))

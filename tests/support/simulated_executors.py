@@ -11,6 +11,7 @@ closed, without a goodbye, like machines that fail.
 
 from tiflow.daemon import eventloop
 from tiflow.rpc.leader_search import LeaderSearch
+from tiflow.spec.causes import Cause
 
 eventloop.prepare_grpc()
 
@@ -152,10 +153,10 @@ class SimulatedExecutor:
                 for assignment in message.assignments.assignments:
                     if endless := assignment.job_id.startswith("endless"):
                         self._running[assignment.fence] = assignment
-                    self._report(assignment, "started" if endless else "succeeded")
+                    self._report(assignment, Cause.STARTED if endless else Cause.SUCCEEDED)
             case "revoke":
                 for fence in self._running.keys() & message.revoke.fences:
-                    self._report(self._running.pop(fence), "canceled")
+                    self._report(self._running.pop(fence), Cause.CANCELED)
             case "events_ack":
                 self._in_flight = {seq: one for seq, one in self._in_flight.items() if seq > message.events_ack.seq}
             case "expired":
@@ -179,12 +180,12 @@ class SimulatedExecutor:
         self._lease_until = max(self._lease_until, self._sent.pop(grant.seq) + ttl_s)
         self.has_lease.set()
 
-    def _report(self, assignment: pb.Assignment, kind: str) -> None:
+    def _report(self, assignment: pb.Assignment, cause: Cause) -> None:
         left = int.from_bytes(assignment.left, "little")
         for start, stop in runs(left, assignment.start) if left else [(assignment.start, assignment.stop)]:
-            run_us = 100 * (stop - start) if kind == "succeeded" else 0
+            run_us = 100 * (stop - start) if cause is Cause.SUCCEEDED else 0
             self._events.append(
-                pb.TaskEvent(fence=assignment.fence, start=start, stop=stop, kind=kind, run_us=run_us)
+                pb.TaskEvent(fence=assignment.fence, start=start, stop=stop, cause=cause, run_us=run_us)
             )
 
 

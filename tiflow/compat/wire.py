@@ -4,13 +4,18 @@ Delete this module, and its callers, in the release after 1.0.
 """
 
 from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from tiflow.compat import versions
+from tiflow.compat.ends import FORMS, cause_of
 from tiflow.spec.deployed.apps import AppVersion
 from tiflow.spec.model import NO_APP, TaskSpec
+
+if TYPE_CHECKING:
+    from tiflow.rpc import tiflow_pb2 as pb
 
 
 def read_request(method: str, data: bytes) -> bytes:
@@ -54,3 +59,25 @@ def _with_variables(task: TaskSpec) -> TaskSpec:
     if app.forks_anyway:
         env[versions.ALWAYS_FORK] = "1" if app.forks_anyway == "always" else app.forks_anyway
     return replace(task, env=env, app=NO_APP)
+
+
+def with_kind(event: "pb.TaskEvent") -> "pb.TaskEvent":
+    """Add the kind and the invented exit code, which a leader of 0.4.0 reads instead of the cause."""
+    event.kind, invented = FORMS[event.cause]
+    if invented:
+        event.exit_code = invented
+    return event
+
+
+def add_cause(event: "pb.TaskEvent") -> None:
+    """Add the cause to an event from an executor of 0.4.0."""
+    if not event.cause:
+        has_begun = bool(event.run_us or event.error)
+        event.cause = cause_of(event.kind, event.exit_code, has_exception=bool(event.exception), has_begun=has_begun)
+
+
+def spooled_with_kind(fields: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the fields of a report for a spool that 0.4.0 can read too. That release ignores the appended cause."""
+    fence, start, stop, cause, results, error, exit_code, *others = fields
+    kind, invented = FORMS[cause]
+    return fence, start, stop, kind, results, error, invented or exit_code, *others, cause

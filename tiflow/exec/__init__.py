@@ -20,7 +20,7 @@ An assignment goes through these steps:
 One frozen record, `TaskEnd` in `ends.py`, says how a task has ended, and its `Cause` says why. The drivers and the
 salvage of a dead agent create it from the exit of a process or from a worker's message. That message is untrusted,
 and can claim only a few causes. The state machine passes the record on whole, or overrules it if the task was
-stopped. Only `report_of` in `agent/report_queue.py` knows how the spool and the wire encode a cause.
+stopped. The report carries the same cause to the spool and to the leader.
 
 `dev/` connects an executor to the terminal of `tiflow dev`.
 

@@ -1,49 +1,23 @@
 """`TaskEnd` says how a task has ended. `End` is the untrusted message from which the agent learns that."""
 
 from collections.abc import Sequence
-from enum import IntEnum, auto
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
+from tiflow.spec.causes import Cause
 from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.model import TRACEBACK_CHARS_MAX, BatchResult, ErrorText, Result
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 53)]
-
-
-class Cause(IntEnum):
-    """Why a task has ended. The numbers are neither stored nor sent."""
-
-    SUCCEEDED = auto()
-    SNOOZED = auto()  #: it has raised `tiflow.Snooze`
-
-    FAILED = auto()  #: it has raised an exception, exited with an error, or crashed
-    NOT_STARTED = auto()  #: its preparation has failed, or its process could not be started
-    EXECUTOR_FAULT = auto()  #: the executor may be to blame, for example because it could not store the result
-    TIMED_OUT = auto()
-    HUNG = auto()  #: it has timed out, and its worker died before handling the timeout
-
-    CANCELED = auto()
-    STOPPED_WITH_GANG = auto()  #: it was canceled only because another member of its gang has ended
-
-    RELEASED = auto()  #: it goes back to the leader, without counting as a failure
-    NOT_LOADED = auto()  #: it is released because this machine cannot load its version
-    RUN_ALONE = auto()  #: it is released because its shared process has died, and must not share a process again
-    PROCESS_STOPPING = auto()  #: it is released because its shared process accepts no new calls
-
-    # Only the agent knows what these two mean for the task, so it replaces them before it reports the task.
-    STOPPED = auto()  #: its worker has noticed a stop
-    LEFT = auto()  #: it has stopped itself, in order to continue in another attempt
-
-
 STOPS = (Cause.STOPPED, Cause.LEFT)
-#: The word for each cause in reports, in metrics and in the history of a job.
+#: The word for each cause in metrics and in the history of a job.
 KINDS = {
     Cause.SUCCEEDED: "succeeded",
     Cause.SNOOZED: "snoozed",
-    **dict.fromkeys((Cause.FAILED, Cause.NOT_STARTED, Cause.EXECUTOR_FAULT, Cause.TIMED_OUT, Cause.HUNG), "failed"),
-    **dict.fromkeys((Cause.CANCELED, Cause.STOPPED_WITH_GANG), "canceled"),
+    Cause.CANCELED: "canceled",
+    **dict.fromkeys((Cause.RAISED, Cause.CRASHED, Cause.TIMED_OUT, Cause.HUNG), "failed"),
+    **dict.fromkeys((Cause.NOT_STARTED, Cause.EXECUTOR_FAULT), "failed"),
     **dict.fromkeys((Cause.RELEASED, Cause.NOT_LOADED, Cause.RUN_ALONE, Cause.PROCESS_STOPPING), "released"),
 }
 
@@ -62,7 +36,6 @@ class TaskEnd(Struct, frozen=True):
     retry_after_ms: int = 0  #: see `Raised.retry_after_ms`
     step: int = 0  #: the step of the workflow that has failed
     exit_code: int | None = None  #: of a command; a negative code is the signal that has killed it
-    own_cause: Cause | None = None  #: a cause that a stop has replaced, but that the leader is still told
     has_begun: bool = False  #: set if the task counts as begun even if no run time was measured
     is_unloaded: bool = False  #: see `End.is_unloaded`
     log_ends: Sequence[LogEnd] = ()  #: the last output of a task that has failed or was canceled
@@ -110,7 +83,7 @@ class End(Struct, array_like=True, frozen=True):
         elif self.is_fault:
             cause = Cause.EXECUTOR_FAULT
         else:
-            cause = Cause.FAILED
+            cause = Cause.CRASHED if self.exception is None else Cause.RAISED
         return TaskEnd(
             cause,
             self.run_us,

@@ -221,10 +221,11 @@ class AttemptUsage(_message.Message):
     def __init__(self, fence: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., cpu_cores: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., calls: _Optional[int] = ..., gpus: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
-    __slots__ = ("fence", "start", "stop", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes", "exception", "step", "retry_after_ms", "log_ends")
+    __slots__ = ("fence", "start", "stop", "cause", "kind", "results", "error", "exit_code", "final", "run_us", "cpu_us", "memory_bytes", "exception", "step", "retry_after_ms", "log_ends")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -240,6 +241,7 @@ class TaskEvent(_message.Message):
     fence: int
     start: int
     stop: int
+    cause: int
     kind: str
     results: bytes
     error: str
@@ -252,7 +254,7 @@ class TaskEvent(_message.Message):
     step: int
     retry_after_ms: int
     log_ends: bytes
-    def __init__(self, fence: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: bool = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., exception: _Optional[bytes] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, fence: _Optional[int] = ..., start: _Optional[int] = ..., stop: _Optional[int] = ..., cause: _Optional[int] = ..., kind: _Optional[str] = ..., results: _Optional[bytes] = ..., error: _Optional[str] = ..., exit_code: _Optional[int] = ..., final: bool = ..., run_us: _Optional[int] = ..., cpu_us: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., exception: _Optional[bytes] = ..., step: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., log_ends: _Optional[bytes] = ...) -> None: ...
 
 class Events(_message.Message):
     __slots__ = ("seq", "events", "may_wait")

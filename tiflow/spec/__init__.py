@@ -17,5 +17,5 @@ in `model`, which are sent to the leader and stored in the log.
     follow_ups                 what `on_failure` and `on_success` start
     cron, selectors, placeholders, packages, images, secrets, gangs
                                validation rules for these parts of a job
-    failures                   how the exceptions of user code are described
+    causes, failures           why a task has ended, and how the exceptions of user code are described
 """

@@ -34,17 +34,6 @@ TRACEBACK_CHARS_MAX = 32 << 10
 TEXT_CHARS_MAX = 200  #: length of the preview of a call's arguments or result; see `tiflow.python.previews`
 KEPT_TEXT_CHARS_MAX = 4_000  #: length of the preview that is shown for a large result or exception
 BLOCKED_MAX = 100  #: blocked tasks per executor, in addition to one per slot; each is a process
-NOT_STARTED = 1_000  #: exit code of a task whose process could not be started; real exit codes are at most 255
-#: exit code of a task whose executor failed in another way, for example while storing the result
-EXECUTOR_FAULT = 1_001
-#: exit code of a call that was released because its shared process died or hung with no known culprit; it reruns
-#: alone
-RUN_ALONE = 1_002
-STOPPED_WITH_GANG = 1_003  #: exit code of a task that was canceled only because another member of its gang ended
-TIMED_OUT = 1_004  #: exit code of a task that was stopped because of its `timeout`
-HUNG = 1_005  #: like TIMED_OUT, but the worker process was killed before it could handle the timeout
-SNOOZED = 1_006  #: exit code of a task that has raised `tiflow.Snooze`
-PROCESS_STOPPING = 1_007  #: exit code of a call that was released because its shared process takes no new calls
 PREEMPTED = "preempted"  #: why the leader stops a task for a more urgent one, and the outcome of that attempt
 CALLS_PER_WORKER_MAX = 4_000
 DEVICE = 1_000  #: the amount of the resource `gpu` that is one whole device

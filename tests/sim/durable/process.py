@@ -17,8 +17,9 @@ from tiflow.python.raised import CallFailed, CleanupFailed
 from tiflow.replay import entry
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.calls import Allocation
+from tiflow.spec.causes import Cause
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TIMED_OUT, TaskSpec
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, TaskSpec
 from tiflow.spec.steps import SHOWN_AFTER_MS, RunningStep, StepReply, StepRequest, StepSpec
 
 if TYPE_CHECKING:
@@ -120,8 +121,8 @@ class Process:
         job = self.model.jobs[self.uid]  # a restore replaces the model of the job, and parked processes outlast it
         self.strays, self.observations = job.strays, job.observations
 
-    def kill(self, kind: str = "failed") -> None:
-        self._exit(kind, error="killed" * (kind == "failed"), step=self._step)
+    def kill(self, cause: Cause = Cause.CRASHED) -> None:
+        self._exit(cause, error="killed" * (cause is Cause.CRASHED), step=self._step)
         self.is_leaving = True
         if self._greenlet:
             self.resume(Gone)
@@ -134,7 +135,7 @@ class Process:
             self.is_waiting = False
             self.resume(TaskStopped)
         else:
-            self.kill("canceled")
+            self.kill(Cause.CANCELED)
 
     def time_out(self) -> None:
         """Stop the timed step, as the agent does."""
@@ -198,7 +199,7 @@ class Process:
         if self.parked is None or self.stopped:
             return None
         self.pause("before it leaves")
-        self._exit("released")
+        self._exit(Cause.RELEASED)
         self.parked.append(self)
         self._greenlet.parent.switch()
         self.check_alive()
@@ -212,29 +213,31 @@ class Process:
     def leave(self, error: str = "") -> Never:
         self.pause("before it leaves")
         self.model.check_leave(self, error)
-        self._exit("failed" if error else "released", error=error[:1_000], final=bool(error))
+        self._exit(Cause.CRASHED if error else Cause.RELEASED, error=error[:1_000], final=bool(error))
         self.is_leaving = True
         raise Gone
 
-    def _exit(self, kind: str, **fields: Any) -> None:
+    def _exit(self, cause: Cause, **fields: Any) -> None:
         self._calls.forget(self._call_id)
         if self._timed_out:
-            kind, fields = "failed", {"error": "timed out", "exit_code": TIMED_OUT, "step": self._timed_out}
+            cause, fields = Cause.TIMED_OUT, {"error": "timed out", "step": self._timed_out}
         start = self.assignment.start
-        event = pb.TaskEvent(fence=self.fence, start=start, stop=start + 1, kind=kind, run_us=1, **fields)
+        event = pb.TaskEvent(fence=self.fence, start=start, stop=start + 1, cause=cause, run_us=1, **fields)
         self.end = self.end or event
 
     def _run(self) -> None:
         try:
-            kind, fields = self._run_task()
+            cause, fields = self._run_task()
             self.pause("before its end")
-            self._exit("canceled") if self.stopped and kind != "canceled" else self._exit(kind, **fields)
+            self._exit(Cause.CANCELED) if self.stopped and cause is not Cause.CANCELED else self._exit(
+                cause, **fields
+            )
         except TaskStopped:
-            self._exit("canceled")
+            self._exit(Cause.CANCELED)
         except Gone:
             pass
 
-    def _run_task(self) -> tuple[str, dict[str, Any]]:
+    def _run_task(self) -> tuple[Cause, dict[str, Any]]:
         spec, assignment = self._spec, self.assignment
         module, name = spec.work.function.split(":")
         (item,) = msgpack.decode(assignment.items)
@@ -244,15 +247,15 @@ class Process:
         try:
             result = entry.run_task(self, attempt, getattr(import_module(module), name), item)
         except CleanupFailed as error:
-            return "canceled", {"error": str(error), "exception": msgpack.encode(error.encode())}
+            return Cause.CANCELED, {"error": str(error), "exception": msgpack.encode(error.encode())}
         except (CannotRun, CallFailed) as error:
             self.check_alive()
             self.model.check_end(self, str(error))
             if isinstance(error, CannotRun):
-                return "failed", {"error": str(error), "final": True}
+                return Cause.CRASHED, {"error": str(error), "final": True}
             exception = msgpack.encode(error.raised.encode())
-            return "failed", {"error": str(error), "final": error.final, "exception": exception}
+            return Cause.RAISED, {"error": str(error), "final": error.final, "exception": exception}
         self.check_alive()
         self.model.check_end(self, "")
         assert len(result) <= COLLECTED_INLINE_BYTES_MAX
-        return "succeeded", {"results": msgpack.encode([result])}
+        return Cause.SUCCEEDED, {"results": msgpack.encode([result])}

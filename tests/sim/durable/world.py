@@ -48,6 +48,7 @@ from tiflow.sched.state.cluster import Bounds, Executor
 from tiflow.sched.state.state import State
 from tiflow.sched.transaction import Reply
 from tiflow.spec import model
+from tiflow.spec.causes import Cause
 from tiflow.spec.limits import LimitUse
 from tiflow.spec.model import DAY_MS, Blob, JobSpec, Python, TaskSpec
 
@@ -318,7 +319,7 @@ class World:
 
     def _run(self, process: Process) -> None:
         process.resume()
-        self.trace("run", process, process.end.kind if process.end else process.at)
+        self.trace("run", process, process.end.cause if process.end else process.at)
         if process.end is None:
             self.on_boundary(process)
 
@@ -333,7 +334,7 @@ class World:
     def report_start(self, process: Process) -> None:
         """Executors report this only for a task that lasts."""
         allocation, start = process.allocation, process.assignment.start
-        event = pb.TaskEvent(fence=process.fence, start=start, stop=start + 1, kind="started")
+        event = pb.TaskEvent(fence=process.fence, start=start, stop=start + 1, cause=Cause.STARTED)
         self.apply(record_event, executor=allocation.executor, incarnation=allocation.incarnation, event=event)
 
     def _send_report(self, action: Action) -> None:

@@ -18,6 +18,7 @@ from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.support.work import marks
 from tiflow.client.jobs import job as job_module
 from tiflow.exec.reports import spool
+from tiflow.spec.causes import Cause
 
 WORK = [str(Path(marks.__file__).parent)]
 TTL_S = 3.0 * SLOWDOWN
@@ -116,7 +117,7 @@ def finish_while_master_hangs(cluster: Cluster, client: tiflow.Client, directory
     cluster.pause("m1")
     job.gate.touch()
     path = str(cluster.data_dir("e1") / "journal")
-    eventually(lambda: any(event.kind == "succeeded" for batch in spool.read(path)[1] for event in batch.events))
+    eventually(lambda: any(event.cause == Cause.SUCCEEDED for batch in spool.read(path)[1] for event in batch.events))
     return job
 
 

@@ -28,6 +28,7 @@ from tiflow.rpc.server import UPLOADS_MAX
 from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security.task_tokens_and_tickets import Ticket, claim_of, sign_ticket, task_token
 from tiflow.security.tls import Tls, open_channel
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import decode_exception
 
 METHODS = pb.DESCRIPTOR.services_by_name["Executor"].methods_by_name
@@ -238,7 +239,7 @@ def test_an_executor_cannot_report_errors_of_tasks_that_run_elsewhere(callers: C
     job = start_command(callers.admin, ["sleep", "600"], count=2)
     eventually(lambda: job.info().running == 2)
     hello = pb.Hello(uid="e8", boot_id="b", name="e8", address="127.0.0.1:1", slots=1, draining=True)
-    events = [pb.TaskEvent(fence=number, stop=1, kind="failed", error="forged") for number in fences(callers)]
+    events = [pb.TaskEvent(fence=number, stop=1, cause=Cause.CRASHED, error="forged") for number in fences(callers)]
     messages = {"hello": hello}, {"events": pb.Events(seq=1, events=events)}, {"goodbye": {}}
 
     with open_channel(callers.leader, callers.certificate(named("e8")), []) as channel:

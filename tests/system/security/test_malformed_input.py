@@ -24,6 +24,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.methods import METHODS
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import TaskSpec
 
 decode_task_spec = msgpack.Decoder(TaskSpec).decode
@@ -220,10 +221,10 @@ class Rogue:
     def send(self, **body: Any) -> None:
         self._outgoing.put(pb.ExecutorMessage(**body))
 
-    def end(self, fence: int, kind: str, **fields: Any) -> None:
+    def end(self, fence: int, cause: Cause, **fields: Any) -> None:
         """Report that the only task of a lease has ended."""
         self._events += 1
-        event = pb.TaskEvent(fence=fence, stop=1, kind=kind, **fields)
+        event = pb.TaskEvent(fence=fence, stop=1, cause=cause, **fields)
         self.send(events=pb.Events(seq=self._events, events=[event]))
 
     def _receive(self) -> None:
@@ -245,7 +246,7 @@ def answer_with_garbage(rogue: Rogue, client: Client) -> Job[Any]:
         fence = rogue.fence
         if fence not in answered:
             answered.add(fence)
-            rogue.end(fence, "succeeded", results=b"\x91\xc1")
+            rogue.end(fence, Cause.SUCCEEDED, results=b"\x91\xc1")
         return job.info().ended
 
     eventually(has_ended)

@@ -27,7 +27,7 @@ from tests.support.forked import Forked
 from tests.support.ports import free_port
 from tests.system.security import in_a_sandbox, machine
 from tests.unit.exec.conftest import Executor, alive, descendants, start_in_preforked_child
-from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python
+from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, kind_of, python
 from tiflow.exec.linux import capacity, syscalls
 from tiflow.exec.supervisor.isolation import landlock
 from tiflow.rpc import tiflow_pb2 as pb
@@ -223,7 +223,7 @@ async def test_attacks_fail_as_the_label_promises_and_jobs_work(start: Callable[
         python(2_000, "in_a_sandbox:run", path=[site.submit], items=msgpack.encode([facts]), recycle_after=1),
     ):
         (end,) = await site.run(attack)
-        assert end.kind == "succeeded", end.error
+        assert kind_of(end) == "succeeded", end.error
         check(json.loads(executor.logs(attack.fence)["0.1.out"]), promised, row)
     attack = command(9, "sh", "-c", 'exec "$@"', "sh", *argv, env=env)
     fence = await start_in_preforked_child(executor, leader, attack)

@@ -2,6 +2,7 @@
 
 import io
 import time
+from unittest.mock import Mock
 
 import pytest
 import structlog
@@ -10,9 +11,10 @@ from tiflow.base import shared_store
 from tiflow.base.text import show
 from tiflow.daemon.log import lines
 from tiflow.errors import NotFound, redact
-from tiflow.master.executors.task_events import _interruption
+from tiflow.master.executors.task_events import _outcome_of
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.spec import failures, packages
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import ERROR_CHARS_MAX, Packages
 
 SECRET = "S3CRET"
@@ -84,7 +86,7 @@ def test_no_error_has_the_secret_wherever_it_is_cut(padding: int):
         failures.describe(ValueError(text)),
         failures.traceback_of(stored.value),
         packages.describe(Packages((text,))),
-        _interruption(pb.TaskEvent(error=text.replace("//", "//user:"))).message,
+        _outcome_of(Mock(), Mock(), pb.TaskEvent(cause=Cause.RELEASED, error=text.replace("//", "//user:"))).message,
         log.getvalue(),
     ):
         assert shown

@@ -11,12 +11,20 @@ import grpc
 import grpc.aio
 from msgspec import msgpack
 
+from tiflow.exec.agent.report_queue import PendingReport
+from tiflow.exec.ends import KINDS
 from tiflow.python import calls
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import SessionsServicer, add_SessionsServicer_to_server
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Command, Python, TaskSpec, Work
 
-ENDS = ("succeeded", "failed", "canceled", "released")
+_KINDS: dict[int, str] = {**KINDS, Cause.STARTED: "started", Cause.GIVEN_BACK: "released"}
+
+
+def kind_of(report: pb.TaskEvent | PendingReport) -> str:
+    """Return the word for the cause of a report, such as "failed"."""
+    return _KINDS[report.cause]
 
 
 class FakeLeader(SessionsServicer):
@@ -167,20 +175,20 @@ class FakeLeader(SessionsServicer):
         """Return (fence, index) → the event that ended the task. Assert that each task ended once."""
         ends: dict[tuple[int, int], pb.TaskEvent] = {}
         for event in self.events:
-            if event.kind in ENDS and fence in (None, event.fence):
+            if event.cause != Cause.STARTED and fence in (None, event.fence):
                 for index in range(event.start, event.stop):
                     assert (event.fence, index) not in ends, f"{event.fence}/{index} ended twice"
                     ends[event.fence, index] = event
         return ends
 
     def started(self, fence: int, index: int = 0) -> bool:
-        return any(e.kind == "started" and e.fence == fence and e.start <= index < e.stop for e in self.events)
+        return any(e.cause == Cause.STARTED and e.fence == fence and e.start <= index < e.stop for e in self.events)
 
     def results(self, fence: int) -> dict[int, Any]:
         """Return index → value of the result, or [size, sha256] of a large one."""
         results = {}
         for event in self.events:
-            if event.fence == fence and event.kind == "succeeded":
+            if event.fence == fence and event.cause == Cause.SUCCEEDED:
                 for offset, element in enumerate(msgpack.decode(event.results)):
                     value = calls.decode(element) if isinstance(element, bytes) else element
                     results[event.start + offset] = value

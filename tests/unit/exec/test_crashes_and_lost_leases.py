@@ -13,7 +13,7 @@ from msgspec import msgpack
 
 from tests.support.cluster import SLOWDOWN
 from tests.unit.exec.conftest import alive, descendants
-from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, python, reported_tasks
+from tests.unit.exec.fake_leader import FakeLeader, assignment, command, eventually, kind_of, python, reported_tasks
 from tiflow.exec.agent.report_queue import BATCHES_IN_FLIGHT_MAX, HELD_BATCHES_MAX
 from tiflow.exec.reports import spool
 from tiflow.exec.worker.protocol.memory import SharedMemory
@@ -98,7 +98,7 @@ async def test_only_the_attempt_with_the_long_lease_outlasts_a_stopped_agent(sta
     go.touch()
 
     await leader.until(lambda: leader.ends(2))
-    assert [leader.ends()[fence, 0].kind for fence in (1, 2)] == ["released", "succeeded"]
+    assert [kind_of(leader.ends()[fence, 0]) for fence in (1, 2)] == ["released", "succeeded"]
 
 
 async def test_the_files_of_a_command_with_a_long_lease_are_collected_in_an_outage(start, lead, tasks, tmp_path):
@@ -113,7 +113,7 @@ async def test_the_files_of_a_command_with_a_long_lease_are_collected_in_an_outa
     (tmp_path / "go").touch()
 
     await leader.until(lambda: leader.ends(2))
-    assert leader.ends()[2, 0].kind == "succeeded"
+    assert kind_of(leader.ends()[2, 0]) == "succeeded"
 
 
 async def test_a_long_lease_does_not_let_other_tasks_outlast_a_stopped_supervisor(start, lead, tasks, tmp_path):
@@ -203,7 +203,7 @@ async def test_finished_tasks_are_reported_before_the_death_of_the_agent(start, 
     await leader.until(lambda: reported_tasks([pb.Events(events=leader.late_events)]) >= ended)
 
     assert reported_tasks([pb.Events(events=leader.late_events)]) == ended
-    assert {event.kind for event in leader.late_events} == {"succeeded"}
+    assert {kind_of(event) for event in leader.late_events} == {"succeeded"}
     assert leader.death_reports[0].incarnation == leader.incarnation
 
 
@@ -232,7 +232,7 @@ async def test_results_that_the_agent_had_not_read_when_it_died_are_reported(sta
     executor.process.wait()
     await leader.until(lambda: leader.late_events)
 
-    assert [(e.fence, e.start, e.stop, e.kind, e.results) for e in leader.late_events] == [
+    assert [(e.fence, e.start, e.stop, kind_of(e), e.results) for e in leader.late_events] == [
         (1, 0, 1, "succeeded", msgpack.encode([msgpack.encode("ended")]))
     ]
 
@@ -255,7 +255,7 @@ async def test_a_large_result_and_files_that_were_still_in_the_sandbox_survive_t
     await start(leader, data_dir=executor.data_dir, wait=False)  # it removes all sandboxes
     await leader.until(lambda: len(leader.hellos) == 2)
 
-    assert [(event.fence, event.kind) for event in leader.late_events] == [(1, "succeeded")]
+    assert [(event.fence, kind_of(event)) for event in leader.late_events] == [(1, "succeeded")]
     assert (executor.data_dir / "results/1/0.1").read_bytes() == msgpack.encode("x" * 100_000)
     assert (executor.data_dir / "files/1/0.1/out").read_text() == "0"
 
@@ -287,7 +287,7 @@ async def test_a_command_that_ended_while_the_agent_hung_is_reported_after_the_a
     executor.process.wait()
     await leader.until(lambda: len(leader.late_events) == 2)
 
-    assert sorted((e.fence, e.start, e.stop, e.kind, e.error, e.exit_code) for e in leader.late_events) == [
+    assert sorted((e.fence, e.start, e.stop, kind_of(e), e.error, e.exit_code) for e in leader.late_events) == [
         (1, 0, 1, "succeeded", "", 0),
         (1, 1, 2, "failed", "exit code 1", 1),
     ]
@@ -332,8 +332,8 @@ async def test_tasks_that_are_assigned_to_a_draining_executor_are_released_at_on
     Path(go).touch()
 
     assert await executor.wait() == 0
-    assert {end.kind for end in leader.ends(2).values()} == {"released"}
-    assert leader.ends()[1, 0].kind == "succeeded"
+    assert {kind_of(end) for end in leader.ends(2).values()} == {"released"}
+    assert kind_of(leader.ends()[1, 0]) == "succeeded"
 
 
 async def test_an_executor_restarts_when_its_supervisor_dies_and_releases_tasks_that_had_not_started(
@@ -351,7 +351,7 @@ async def test_an_executor_restarts_when_its_supervisor_dies_and_releases_tasks_
 
     await leader.until(lambda: leader.late_events)
     assert not alive(int(mark.read_text()))
-    assert [(event.fence, event.kind) for event in leader.late_events] == [(2, "released")]
+    assert [(event.fence, kind_of(event)) for event in leader.late_events] == [(2, "released")]
     await leader.until(lambda: leader.hellos[-1].incarnation == 0 and len(leader.hellos) > 1)
     leader.assign(command(3, "sh", "-c", "ulimit -Sn; env"))
     await leader.until(lambda: leader.ends(3))
@@ -405,7 +405,7 @@ async def test_sigterm_lets_running_tasks_finish_releases_the_others_and_ends_th
     Path(go).touch()
 
     assert await executor.wait() == 0
-    assert [leader.ends()[1, i].kind for i in range(3)] == ["succeeded", "released", "released"]
+    assert [kind_of(leader.ends()[1, i]) for i in range(3)] == ["succeeded", "released", "released"]
     assert leader.goodbyes == 1
 
 
@@ -451,7 +451,7 @@ async def test_tasks_that_hang_in_the_kernel_keep_their_slots_and_block_nothing_
     await leader.until(lambda: leader.ends(4))
     go.touch()
     await leader.until(lambda: leader.ends(1))
-    assert {end.kind for end in leader.ends().values()} == {"succeeded"}, "tasks that hang have not ended"
+    assert {kind_of(end) for end in leader.ends().values()} == {"succeeded"}, "tasks that hang have not ended"
     assert len(leader.hellos) == 1, "no lease was lost"
 
     executor.signal(signal.SIGTERM)  # the executor does not wait for them when it stops

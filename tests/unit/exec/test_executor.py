@@ -11,7 +11,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.exec.conftest import alive
-from tests.unit.exec.fake_leader import command, eventually, python, reported_tasks
+from tests.unit.exec.fake_leader import command, eventually, kind_of, python, reported_tasks
 from tiflow.exec.reports import spool
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
@@ -50,13 +50,13 @@ async def test_an_executor_with_a_full_disk_is_unhealthy_and_starts_no_tasks(sta
     await leader.until(lambda: leader.unhealthy == "disk full")
     leader.assign(python(2, "tasks:same", 5, path=[tasks]))
     await leader.until(lambda: len(leader.ends(2)) == 5)
-    assert {end.kind for end in leader.ends(2).values()} == {"released"}
+    assert {kind_of(end) for end in leader.ends(2).values()} == {"released"}
 
     ballast.unlink()
     await leader.until(lambda: not leader.unhealthy)
     leader.assign(python(3, "tasks:same", 5, path=[tasks]))
     await leader.until(lambda: len(leader.ends(3)) == 5)
-    assert {end.kind for end in leader.ends(3).values()} == {"succeeded"}
+    assert {kind_of(end) for end in leader.ends(3).values()} == {"succeeded"}
     assert executor.process.poll() is None
 
 
@@ -69,13 +69,17 @@ async def test_an_executor_survives_a_disk_without_any_free_space(start, leader,
     leader.assign(python(1, "tasks:print_index", 3, path=[tasks]), command(2, "seq", "10000"))
     leader.assign(python(3, "tasks:big", path=[tasks], items=msgpack.encode([100_000])))
     await leader.until(lambda: len(leader.ends()) == 5)
-    assert {key[0]: end.kind for key, end in leader.ends().items()} == {1: "succeeded", 2: "succeeded", 3: "failed"}
+    assert {key[0]: kind_of(end) for key, end in leader.ends().items()} == {
+        1: "succeeded",
+        2: "succeeded",
+        3: "failed",
+    }
     assert "cannot keep this result" in leader.ends()[3, 0].error
 
     (small_disk / "ballast").unlink()
     leader.assign(python(4, "tasks:big", path=[tasks], items=msgpack.encode([100_000])))
     await leader.until(lambda: leader.ends(4))
-    assert leader.ends(4)[4, 0].kind == "succeeded"
+    assert kind_of(leader.ends(4)[4, 0]) == "succeeded"
 
     # A spool whose write has failed is repaired by the next acknowledgment, so it may lack the report of task 4.
     leader.assign(python(5, "tasks:same", path=[tasks]))
@@ -107,7 +111,7 @@ async def test_a_task_with_too_many_processes_or_too_large_files_fails_and_other
     assert not list(executor.data_dir.rglob("big"))
     go.touch()
     await leader.until(lambda: leader.ends(1))
-    assert leader.ends()[1, 0].kind == "succeeded"
+    assert kind_of(leader.ends()[1, 0]) == "succeeded"
 
 
 async def test_logs_are_followed_until_the_task_ends(start, leader, tmp_path):

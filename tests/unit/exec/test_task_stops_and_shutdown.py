@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, context_in
-from tests.unit.exec.fake_leader import command, eventually, python
+from tests.unit.exec.fake_leader import command, eventually, kind_of, python
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.linux import stop_limit
 from tiflow.exec.linux.gpus import Gpus
@@ -115,7 +115,7 @@ async def test_a_task_that_handles_its_stop_learns_the_reason_and_does_not_succe
     leader.send(revoke=pb.Revoke(term=leader.term, fences=[1], reason="preempted"))
     await leader.until(leader.ends)
 
-    assert leader.ends()[1, 0].kind == "canceled"
+    assert kind_of(leader.ends()[1, 0]) == "canceled"
     assert (tasks / "reason").read_text().strip() == "preempted"
 
 
@@ -126,7 +126,7 @@ async def test_a_timeout_stays_a_timeout_and_the_process_runs_no_further_task(st
     leader.assign(stubborn(name, timeout_ms=TASK_TIMEOUT_MS), stubborn("pid", fence=3))
     await leader.until(lambda: len(leader.ends()) == 3)
 
-    assert (leader.ends()[1, 0].kind, leader.ends()[1, 0].error) == ("failed", TIMED_OUT)
+    assert (kind_of(leader.ends()[1, 0]), leader.ends()[1, 0].error) == ("failed", TIMED_OUT)
     assert (tasks / "reason").read_text() == "timeout"
     assert leader.results(3)[0] != int((tasks / "up").read_text())
 
@@ -175,7 +175,7 @@ async def test_the_result_of_a_stopped_task_is_not_salvaged_after_the_agent_has_
     await leader.until(lambda: leader.death_reports)
     await eventually(lambda: not any(map(alive, executor.seen)))
 
-    assert "succeeded" not in [event.kind for event in (*leader.events, *leader.late_events)]
+    assert "succeeded" not in [kind_of(event) for event in (*leader.events, *leader.late_events)]
 
 
 async def test_an_executor_that_shuts_down_keeps_its_lease_while_a_task_uses_its_grace(
@@ -195,7 +195,7 @@ async def test_an_executor_that_shuts_down_keeps_its_lease_while_a_task_uses_its
     assert await executor.wait() == 0
     assert (tasks / "reason").read_text() == "shutdown"
     assert (tasks / "saved").exists()
-    assert leader.ends()[1, 0].kind == "released"
+    assert kind_of(leader.ends()[1, 0]) == "released"
 
 
 async def test_a_shutdown_waits_only_for_tasks_that_cannot_run_again(start, leader, tasks, stubborn, tmp_path):
@@ -207,15 +207,15 @@ async def test_a_shutdown_waits_only_for_tasks_that_cannot_run_again(start, lead
 
     executor.signal(signal.SIGTERM)
     await leader.until(lambda: len(leader.ends()) == 2)
-    assert leader.ends()[2, 0].kind == "released"
-    assert (leader.ends()[3, 0].kind, leader.ends()[3, 0].run_us) == ("released", 0), "it had no slot"
+    assert kind_of(leader.ends()[2, 0]) == "released"
+    assert (kind_of(leader.ends()[3, 0]), leader.ends()[3, 0].run_us) == ("released", 0), "it had no slot"
     await eventually(lambda: re.search("executor_waiting_for_tasks.*export", (tmp_path / "output-0").read_text()))
     beats = len(leader.beats)
     await leader.until(lambda: len(leader.beats) > beats + 1)
     (tasks / "go").touch()
 
     assert await executor.wait() == 0
-    assert leader.ends()[1, 0].kind == "succeeded"
+    assert kind_of(leader.ends()[1, 0]) == "succeeded"
 
 
 async def test_a_shutdown_spares_and_accepts_only_the_work_of_the_tasks_that_it_waits_for(
@@ -232,7 +232,7 @@ async def test_a_shutdown_spares_and_accepts_only_the_work_of_the_tasks_that_it_
     (tasks / "go").touch()
     await leader.until(lambda: len(leader.ends()) == 4)
 
-    kinds = {fence: event.kind for (fence, _), event in leader.ends().items()}
+    kinds = {fence: kind_of(event) for (fence, _), event in leader.ends().items()}
     assert kinds == {2: "released", 3: "succeeded", 4: "released", 5: "succeeded"}
     assert leader.drainings == [[1]]
     executor.signal(signal.SIGTERM)
@@ -267,7 +267,7 @@ async def test_a_thread_keeps_its_outcome_unless_it_has_noticed_a_drain_or_a_shu
     (tasks / "go").touch()
     await leader.until(lambda: len(leader.ends()) == 3)
 
-    assert [leader.ends()[1, index].kind for index in range(3)] == kinds
+    assert [kind_of(leader.ends()[1, index]) for index in range(3)] == kinds
 
 
 @pytest.mark.parametrize("end", ["shutdown-timeout", "second signal", "limit of the service manager"])
@@ -286,7 +286,7 @@ async def test_the_wait_for_a_task_that_cannot_run_again_ends(start, leader, tas
 
     assert await executor.wait() == 0
     assert (tasks / "reason").read_text() == "shutdown"
-    assert leader.ends()[1, 0].kind == "released"
+    assert kind_of(leader.ends()[1, 0]) == "released"
 
 
 @pytest.mark.parametrize(
@@ -323,4 +323,4 @@ async def test_each_further_signal_skips_one_wait_of_a_shutdown(start, leader, t
     executor.signal(signal.SIGTERM)
 
     assert await executor.wait() == 0
-    assert leader.ends()[1, 0].kind == "released"
+    assert kind_of(leader.ends()[1, 0]) == "released"

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.unit.exec.conftest import context_in
-from tests.unit.exec.fake_leader import eventually
+from tests.unit.exec.fake_leader import eventually, kind_of
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.core import Agent
@@ -38,8 +38,8 @@ def start(
 
 async def failure(context: ExecutorContext) -> str:
     await eventually(lambda: not context.agent.leases.has(1))
-    (report,) = (one for one in context.agent.report_queue.take().reports if one.kind != "started")
-    assert report.kind == "failed"
+    (report,) = (one for one in context.agent.report_queue.take().reports if kind_of(one) != "started")
+    assert kind_of(report) == "failed"
     return report.error
 
 

@@ -25,6 +25,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.codec import decode_request
 from tiflow.rpc.api.starts import SubmitJob
 from tiflow.sched.actions.duplicates.repeated_starts import Token
+from tiflow.spec.causes import Cause
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Command, JobSpec, Python, Selector, TaskSpec
 
@@ -96,7 +97,7 @@ def test_an_executor_refuses_an_assignment_or_reports_its_tasks(message: pb.Assi
         convert.events(agent.report_queue.take())
 
 
-EVENT = pb.TaskEvent(fence=1, stop=1, kind="succeeded", results=encode([encode(1)]), run_us=1)
+EVENT = pb.TaskEvent(fence=1, stop=1, cause=Cause.SUCCEEDED, results=encode([encode(1)]), run_us=1)
 
 
 @pytest.mark.tier(2)

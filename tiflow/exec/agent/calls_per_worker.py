@@ -28,7 +28,8 @@ from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.deadlines import Deadlines
 from tiflow.exec.agent.lease_expiry import outcome_of_stop
 from tiflow.exec.agent.report_queue import ReportQueue
-from tiflow.exec.ends import STOPS, Cause, TaskEnd
+from tiflow.exec.ends import STOPS, TaskEnd
+from tiflow.spec.causes import Cause
 from tiflow.spec.failures import CLEARING_STOPS, cut
 from tiflow.spec.model import TaskSpec
 
@@ -356,7 +357,7 @@ class SharedProcess:
         if call.reason:
             return _stopped(call, end, Cause.HUNG)
         if self._calls_total == 1 and death.has_begun:
-            return end.overruled(Cause.FAILED, death.error)
+            return end.overruled(Cause.CRASHED, death.error)
         if not self._is_killed:
             return _run_alone(call, end, f"it shared its process with other calls, and the {death.error}")
         repeats = call.assignment.attempt - 1 - call.assignment.failures

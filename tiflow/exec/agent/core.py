@@ -31,7 +31,8 @@ from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.report_queue import ReportQueue
 from tiflow.exec.agent.slots import Slots
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Result
 
 

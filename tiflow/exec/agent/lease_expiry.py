@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from tiflow.exec.agent.actions import Action, KillAll
-from tiflow.exec.ends import Cause
+from tiflow.spec.causes import Cause
 
 LEASE_ENDED = "its lease ended while the executor had no contact with the masters"
 

@@ -9,8 +9,8 @@ from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.expiries import Expiries
 from tiflow.exec.agent.lanes import LaneKey, Lanes
 from tiflow.exec.agent.report_queue import ReportQueue
-from tiflow.exec.ends import Cause, TaskEnd
-from tiflow.spec.gangs import GANG_BROKEN
+from tiflow.exec.ends import TaskEnd
+from tiflow.spec.causes import Cause
 
 #: A task that fails to load once more, although this many trials of its version have succeeded, is at fault itself.
 TRIALS_MAX = 2
@@ -49,12 +49,6 @@ class Lease(Struct):
         """Record why the tasks must stop, unless an earlier reason exists."""
         self.ending = self.ending or ending
         self.stop_reason = self.stop_reason or why
-
-    def refine(self, cause: Cause) -> Cause:
-        """Return the cause to report, which is more specific if the tasks were canceled with their gang."""
-        if cause is Cause.CANCELED and self.stop_reason == GANG_BROKEN:
-            return Cause.STOPPED_WITH_GANG
-        return cause
 
 
 class Leases:
@@ -212,7 +206,7 @@ class Leases:
     def end_waiting(self, lease: Lease, cause: Cause) -> None:
         """Report all waiting tasks of a lease as canceled or released."""
         for start, stop in lease.waiting:
-            self._queue.ended(lease.fence, start, stop, TaskEnd(lease.refine(cause)))
+            self._queue.ended(lease.fence, start, stop, TaskEnd(cause))
         self._set_waiting(lease, deque())
         self.drop_if_done(lease.fence)
 

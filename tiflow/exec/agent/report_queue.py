@@ -10,8 +10,8 @@ from operator import attrgetter
 
 from msgspec import Struct
 
-from tiflow.exec.ends import KINDS, Cause, TaskEnd
-from tiflow.spec import model
+from tiflow.exec.ends import KINDS, TaskEnd
+from tiflow.spec.causes import Cause
 from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.model import Result
 
@@ -22,20 +22,7 @@ BATCH_REPORTS_MAX = 512
 BATCH_BYTES_MAX = 1 << 20
 
 _fence_of = attrgetter("fence")
-_outcome_of = attrgetter("kind", "error", "exit_code", "final", "retry_after_ms", "exception")
-
-#: The wire and the spool have no field for the cause, and carry these invented exit codes instead.
-_EXIT_CODES: dict[Cause | None, int] = {
-    Cause.SNOOZED: model.SNOOZED,
-    Cause.NOT_STARTED: model.NOT_STARTED,
-    Cause.EXECUTOR_FAULT: model.EXECUTOR_FAULT,
-    Cause.TIMED_OUT: model.TIMED_OUT,
-    Cause.HUNG: model.HUNG,
-    Cause.STOPPED_WITH_GANG: model.STOPPED_WITH_GANG,
-    Cause.NOT_LOADED: model.NOT_STARTED,
-    Cause.RUN_ALONE: model.RUN_ALONE,
-    Cause.PROCESS_STOPPING: model.PROCESS_STOPPING,
-}
+_outcome_of = attrgetter("cause", "error", "exit_code", "final", "retry_after_ms", "exception")
 
 
 class PendingReport(Struct, array_like=True):
@@ -44,10 +31,10 @@ class PendingReport(Struct, array_like=True):
     fence: int
     start: int
     stop: int
-    kind: str  #: "started", or one of `KINDS`
-    results: list[Result] | None = None  #: None: events of this kind have no results
+    cause: Cause
+    results: list[Result] | None = None  #: None: events with this cause have no results
     error: str = ""
-    exit_code: int = 0
+    exit_code: int = 0  #: counts only with RAISED and CRASHED
     final: bool = False
     run_us: int = 0
     cpu_us: int = 0
@@ -61,7 +48,7 @@ class PendingReport(Struct, array_like=True):
 
 def report_of(fence: int, start: int, stop: int, end: TaskEnd) -> PendingReport:
     """Convert the end of tasks [start, stop) to the format in which it is spooled and sent."""
-    report = PendingReport(fence, start, stop, KINDS[end.cause])
+    report = PendingReport(fence, start, stop, end.cause)
     report.run_us, report.cpu_us, report.memory_bytes = end.run_us, end.cpu_us, end.memory_bytes
     if end.results:
         report.results = list(end.results)
@@ -69,7 +56,9 @@ def report_of(fence: int, start: int, stop: int, end: TaskEnd) -> PendingReport:
         return report
     if end.has_begun:  # the leader takes a run time of 0 to mean that the task has not begun
         report.run_us = max(1, end.run_us)
-    report.exit_code = _EXIT_CODES.get(end.cause) or _EXIT_CODES.get(end.own_cause) or end.exit_code or 0
+    elif end.cause is Cause.RELEASED and not (end.run_us or end.error):
+        report.cause = Cause.GIVEN_BACK
+    report.exit_code = end.exit_code or 0
     report.error, report.exception, report.step = end.error, end.exception, end.step
     report.final, report.retry_after_ms = end.final, end.retry_after_ms
     report.bytes += 4 * len(end.error) + _size(end.exception or b"")
@@ -95,7 +84,7 @@ class ReportQueue:
         self.unspooled: dict[int, PendingReport] = {}  #: ended tasks that are not in the report spool yet
         self._seq = 0
         self._held = 0  #: how many batches of `in_flight` may wait
-        self.totals = dict.fromkeys(("succeeded", "failed", "canceled", "released"), 0)  #: ended tasks, for metrics
+        self.totals = dict.fromkeys(KINDS.values(), 0)  #: ended tasks, for metrics
 
     def __len__(self) -> int:
         return len(self.pending) + sum(len(batch.reports) for batch in self.in_flight.values())
@@ -115,14 +104,14 @@ class ReportQueue:
         return dict.fromkeys(map(_fence_of, (*reports, *self.pending.values())))
 
     def started(self, fence: int, start: int, stop: int) -> None:
-        self._append(PendingReport(fence, start, stop, "started"))
+        self._append(PendingReport(fence, start, stop, Cause.STARTED))
         if stop == start + 1:
             self._started[fence, start] = self._number
 
     def ended(self, fence: int, start: int, stop: int, end: TaskEnd) -> None:
         """Report that tasks [start, stop) of a lease have ended."""
         report = report_of(fence, start, stop, end)
-        self.totals[report.kind] = self.totals.get(report.kind, 0) + report.stop - report.start
+        self.totals[KINDS[end.cause]] += stop - start
         if self._started:
             for index in range(report.start, report.stop):
                 number = self._started.pop((report.fence, index), None)
@@ -163,7 +152,7 @@ class ReportQueue:
                 break
             report = self.pending.pop(number)
             taken.append(report)
-            if report.kind == "started":
+            if report.cause is Cause.STARTED:
                 self._started.pop((report.fence, report.start), None)
             elif self._open.get((report.fence, report.stop)) == number:
                 del self._open[report.fence, report.stop]
@@ -180,7 +169,7 @@ class ReportQueue:
     def unacknowledged(self) -> list[PendingReport]:
         """Return all ended tasks that are not known to be committed."""
         sent = (report for batch in self.in_flight.values() for report in batch.reports)
-        return [report for report in (*sent, *self.pending.values()) if report.kind != "started"]
+        return [report for report in (*sent, *self.pending.values()) if report.cause is not Cause.STARTED]
 
     def acknowledge(self, seq: int) -> None:
         """Drop all batches up to `seq`: they are committed."""

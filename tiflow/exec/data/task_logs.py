@@ -29,8 +29,8 @@ from tiflow.exec.data.logs import SHORT_BYTES_MAX, BoundedLog, chunk, chunks, lo
 from tiflow.exec.data.recent_output import RecentOutput
 from tiflow.exec.data.shared_store_logs import StoredLogs
 from tiflow.exec.dev.feed import Feed, dropped_notice
-from tiflow.exec.ends import Cause
 from tiflow.spec import names
+from tiflow.spec.causes import Cause
 from tiflow.spec.data.logs import END_BYTES_MAX, LogEnd, StreamEnd
 
 KEPT_MAX = 10_000  #: logs of submitted calls that have succeeded

@@ -9,7 +9,8 @@ from msgspec import json, msgpack
 
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.dev.protocol import CallEvent, Dropped, Ended, Printed
-from tiflow.exec.ends import KINDS, Cause
+from tiflow.exec.ends import KINDS
+from tiflow.spec.causes import Cause
 from tiflow.spec.deployed.apps import APP_VARIABLE, DESCRIBE_APP, OUTBOX_SWEEP
 from tiflow.spec.model import Command, Python
 from tiflow.spec.steps import StepRequest

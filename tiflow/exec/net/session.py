@@ -37,6 +37,7 @@ from tiflow.exec.run.step_calls import GATHER_S
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.rpc.status import CallError, StatusCode, is_ours
+from tiflow.spec.causes import Cause
 from tiflow.spec.deployed.calls import OUTDATED
 
 FAILURES_USUAL = 20  #: failed connections in a row before a warning is logged; about 3 s
@@ -508,7 +509,7 @@ class LeaderSession:
         have ended. The leader then still has time to send further tasks."""
         ended = 0
         for report in self._agent.report_queue.pending.values():
-            if report.kind != "succeeded" or report.results is not None:
+            if report.cause is not Cause.SUCCEEDED or report.results is not None:
                 return False
             ended += report.stop - report.start
         return ended < self._agent.leases.waiting_tasks

@@ -2,6 +2,7 @@
 
 from msgspec import msgpack
 
+from tiflow.compat import wire
 from tiflow.exec.agent.report_queue import PendingReport, ReportBatch
 from tiflow.rpc import tiflow_pb2 as pb
 
@@ -14,11 +15,11 @@ def events(batch: ReportBatch) -> pb.Events:
 
 def event(report: PendingReport) -> pb.TaskEvent:
     """Convert a report to its message for the leader. Raises ValueError if a number is out of range."""
-    return pb.TaskEvent(
+    message = pb.TaskEvent(
         fence=report.fence,
         start=report.start,
         stop=report.stop,
-        kind="failed" if report.kind == "snoozed" else report.kind,  # the leader knows a snooze by its exit code
+        cause=report.cause,
         results=b"" if report.results is None else _encode(report.results),
         exception=b"" if report.exception is None else _encode(report.exception),
         error=report.error,
@@ -31,3 +32,4 @@ def event(report: PendingReport) -> pb.TaskEvent:
         cpu_us=report.cpu_us,
         memory_bytes=report.memory_bytes,
     )
+    return wire.with_kind(message)

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 from tiflow.exec.agent.actions import Run, is_only_here
 from tiflow.exec.agent.report_queue import PendingReport, report_of
 from tiflow.exec.data import layout, persist
-from tiflow.exec.ends import STOPS, Cause, End, task_ends
+from tiflow.exec.ends import STOPS, End, task_ends
 from tiflow.exec.supervisor.protocol import EndedCommand
 from tiflow.exec.worker.protocol.memory import DamagedMemory, SharedMemory
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import ERROR_CHARS_MAX
 
 

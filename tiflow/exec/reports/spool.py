@@ -19,7 +19,9 @@ from collections.abc import Iterable, Iterator, Sequence
 import structlog
 from google.protobuf.message import DecodeError
 from msgspec import msgpack
+from msgspec.structs import astuple
 
+from tiflow.compat import ends, wire
 from tiflow.exec.agent.report_queue import BATCH_BYTES_MAX, BATCH_REPORTS_MAX, PendingReport, ReportQueue
 from tiflow.exec.reports import convert
 from tiflow.rpc import tiflow_pb2 as pb
@@ -115,8 +117,8 @@ def read(path: str) -> tuple[pb.Hello | None, list[pb.Events]]:
         return None, []
     for body in bodies:
         try:
-            reports += _decode(body)
-        except ValueError:  # written by another version: handled like a damaged record
+            reports += _decode(_encode([ends.spooled_with_cause(fields) for fields in msgpack.decode(body)]))
+        except (ValueError, TypeError):  # written by another version: handled like a damaged record
             break
     return hello, batches(reports)
 
@@ -131,7 +133,7 @@ def _records(reports: Sequence[PendingReport]) -> list[bytes]:
     records: list[bytes] = []
     while parts:
         part = parts.pop(0)
-        body = _encode(part)
+        body = _encode([wire.spooled_with_kind(astuple(report)) for report in part])
         if len(body) > RECORD_BYTES_MAX and len(part) > 1:  # large results: `_bodies` rejects larger records
             parts[:0] = [part[: len(part) // 2], part[len(part) // 2 :]]
         else:

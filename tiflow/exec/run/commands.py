@@ -21,7 +21,7 @@ from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.results import OUTAGE_S_MAX, WRITE_PAUSE_S, ResultTooLarge, ResultWriter, is_out_of_room
 from tiflow.exec.data.task_logs import AttemptOutput
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables, identity_variables
@@ -37,6 +37,7 @@ from tiflow.exec.supervisor.protocol import (
 )
 from tiflow.exec.worker.surroundings import streams, task_paths
 from tiflow.spec import placeholders
+from tiflow.spec.causes import Cause
 from tiflow.spec.data.items import item_text
 from tiflow.spec.failures import CannotRun, cut, stop_reason_for_task
 from tiflow.spec.model import ERROR_CHARS_MAX, Command, Result
@@ -228,7 +229,7 @@ class CommandDriver(Driver[CommandProcess]):
         self._context.tasks.spawn(self._finish(process, end, kill_reason))
 
     def fail_running(self, error: str) -> None:
-        end = TaskEnd(Cause.FAILED, error=error, exit_code=-signal.SIGKILL)
+        end = TaskEnd(Cause.CRASHED, error=error, exit_code=-signal.SIGKILL)
         for slot, process in self.busy.items():
             self._agent.command_ended(slot, process.run.number, end, now())
 
@@ -248,7 +249,7 @@ class CommandDriver(Driver[CommandProcess]):
         try:
             work, own_env = expand_command(run, variables)
         except InvalidCommand as error:
-            end = TaskEnd(Cause.FAILED, error=str(error), final=True, exit_code=127)
+            end = TaskEnd(Cause.RAISED, error=str(error), final=True, exit_code=127)
             return self._agent.command_ended(run.slot, run.number, end, now())
         command = CommandProcess(self._context, f"c{next(self._numbers)}", run, has_result=bool(spec.work.result))
         if work.stdin:
@@ -353,7 +354,7 @@ class CommandDriver(Driver[CommandProcess]):
             if end.cause is Cause.SUCCEEDED and isinstance(problem, OSError):
                 end = end.overruled(Cause.EXECUTOR_FAULT, error)
             elif end.cause is Cause.SUCCEEDED:
-                end = replace(end, cause=Cause.FAILED, error=error)
+                end = replace(end, cause=Cause.CRASHED, error=error)
             if isinstance(problem, ResultTooLarge):
                 end = replace(end, final=True)
         return end

@@ -7,7 +7,7 @@ import structlog
 
 from tiflow.exec.agent.actions import Action, Perform, Run, Stage
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.ends import STOPS, Cause, TaskEnd, task_ends
+from tiflow.exec.ends import STOPS, TaskEnd, task_ends
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables
 from tiflow.exec.run.worker_pool import WorkerPool
@@ -19,6 +19,7 @@ from tiflow.exec.supervisor.protocol import (
 )
 from tiflow.exec.worker.image_entry import UNUSABLE_EXIT_CODE
 from tiflow.exec.worker.protocol.memory import DamagedMemory
+from tiflow.spec.causes import Cause
 from tiflow.spec.failures import cut, stop_reason_for_task
 
 log = structlog.get_logger()
@@ -190,7 +191,7 @@ class PythonDriver(Driver[WorkerProcess]):
             last_line = worker.output.last_line(running)
             if last_line:
                 error = f"{error}: {last_line}"
-        cause = Cause.FAILED
+        cause = Cause.CRASHED
         if is_shared:  # a thread of an earlier task may be to blame, so the death must not count as a failure
             cause = Cause.EXECUTOR_FAULT
             error = cut(f"{error} (threads of earlier calls were still running)")
@@ -219,7 +220,7 @@ class PythonDriver(Driver[WorkerProcess]):
             position = self.position(slot)
             if position is not None:
                 number, index, _ = position
-                self._agent.worker_died(slot, number, index, TaskEnd(Cause.FAILED, error=error), now())
+                self._agent.worker_died(slot, number, index, TaskEnd(Cause.CRASHED, error=error), now())
 
     def forget_all(self) -> None:
         for worker in self.busy.values():

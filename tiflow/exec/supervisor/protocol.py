@@ -18,9 +18,10 @@ from msgspec import Struct, convert, to_builtins
 
 from tiflow.base.sizes import show_bytes
 from tiflow.exec.agent.actions import Container
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
 from tiflow.exec.supervisor.isolation.entry import SandboxSpec
 from tiflow.exec.worker.protocol.settings import Settings
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Ulimits
 
 HELPER_PREFIX = "h"  #: of the tokens of the children that prepare tasks or collect their files
@@ -242,7 +243,8 @@ class Exited(SupervisorMessage, frozen=True):
 
     def to_task_end(self, run_us: int, error: str) -> TaskEnd:
         """Return the end of the command that this child has run. An empty `error` means success."""
-        cause = Cause.FAILED if error else Cause.SUCCEEDED
+        failure = Cause.RAISED if self.exit_code > 0 else Cause.CRASHED
+        cause = failure if error else Cause.SUCCEEDED
         return TaskEnd(cause, run_us, self.cpu_us, self.memory_bytes, error, exit_code=self.exit_code)
 
 

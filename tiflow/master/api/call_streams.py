@@ -32,6 +32,7 @@ from tiflow.rpc.status import class_name
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.security.principal import Caller
 from tiflow.spec import names
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import DEFAULT_PROJECT, TaskSpec
 from tiflow.views.records import JobInfo, JobUpdate
 
@@ -256,7 +257,7 @@ class SubmitStream(CallStream):
         if (call.lease.seat.executor, call.lease.seat.incarnation) != (session.executor_uid, session.incarnation):
             return False
         job = self._feed.jobs.get(call.owner)
-        if job is None or (event.kind, event.start, event.stop) != ("succeeded", call.position, call.position + 1):
+        if job is None or event.cause != Cause.SUCCEEDED or not event.start == call.position == event.stop - 1:
             return False
         return job.note_early_success(call, event.results)
 

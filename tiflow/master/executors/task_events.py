@@ -14,9 +14,10 @@ from tiflow.sched.actions import attempts
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.data import log_ends
 from tiflow.sched.actions.lookup import call_with_fence
-from tiflow.sched.actions.retries import FREE_FAULTS
+from tiflow.sched.actions.retries import FAILURES, FREE_FAULTS
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Outcome
 from tiflow.sched.state.state import State
+from tiflow.spec.causes import Cause
 from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.failures import cut, describe
 from tiflow.spec.limits import limit_id
@@ -24,28 +25,26 @@ from tiflow.spec.model import (
     AMOUNT_MAX,
     COLLECTED_INLINE_BYTES_MAX,
     ERROR_CHARS_MAX,
-    EXECUTOR_FAULT,
-    HUNG,
     KEPT_TEXT_CHARS_MAX,
-    NOT_STARTED,
-    RUN_ALONE,
-    SNOOZED,
-    TIMED_OUT,
     TIMEOUT_MS_MAX,
     BatchResult,
     Blob,
-    Command,
-    TaskSpec,
 )
 
 EXCEPTION_BYTES_MAX = 2 * COLLECTED_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
 
-_CODES = {
-    NOT_STARTED: Code.NOT_STARTED,
-    EXECUTOR_FAULT: Code.EXECUTOR_FAULT,
-    TIMED_OUT: Code.TIMED_OUT,
-    HUNG: Code.TIMED_OUT,
+_CODES: dict[int, Code] = {
+    Cause.SNOOZED: Code.SNOOZED,
+    Cause.RAISED: Code.RAISED,
+    Cause.CRASHED: Code.CRASHED,
+    Cause.NOT_STARTED: Code.NOT_STARTED,
+    Cause.EXECUTOR_FAULT: Code.EXECUTOR_FAULT,
+    Cause.RUN_ALONE: Code.RUN_ALONE,
+    **dict.fromkeys((Cause.TIMED_OUT, Cause.HUNG), Code.TIMED_OUT),
+    **dict.fromkeys((Cause.CANCELED, Cause.RELEASED), Code.STOPPED),
+    **dict.fromkeys((Cause.GIVEN_BACK, Cause.NOT_LOADED, Cause.PROCESS_STOPPING), Code.GIVEN_BACK),
 }
+_CAUSED_BY: dict[int, Code] = {Cause.HUNG: Code.CRASHED, Cause.NOT_LOADED: Code.NOT_STARTED}
 _decode_log_ends = msgpack.Decoder(Annotated[list[LogEnd], Meta(max_length=LEASE_ITEMS_MAX)]).decode
 _decode_batch = msgpack.Decoder(tuple[BatchResult, ...]).decode
 
@@ -64,24 +63,17 @@ def record_event(state: State, *, executor: str, incarnation: int, event: pb.Tas
     if offset < 0 or count <= 0 or offset + count > call.count:
         return
 
-    kind = event.kind
-    paused_limits: tuple[str, ...] = ()
-    if kind == "succeeded":
+    if event.cause == Cause.SUCCEEDED:
         outcome: Outcome | None = _success(event, count)
-    elif kind == "started":
+    elif event.cause == Cause.STARTED:
         outcome = None
-    elif kind == "failed":
-        outcome = _failure(call, payloads.task_spec_of(state, call), event)
-        if event.exit_code == SNOOZED:
-            outcome = outcomes.as_snooze(outcome)
-        if outcome.code is Code.SNOOZED:
-            paused_limits = _paused_limits(call, event)
-    elif kind in ("released", "canceled"):
-        outcome = _interruption(event)
+    elif event.cause in _CODES:
+        outcome = _outcome_of(state, call, event)
     else:
         return
     if event.log_ends and outcome is not None:
-        keep_log_ends(state, fence=event.fence, data=event.log_ends, is_final=outcome.is_final or kind != "failed")
+        may_be_retried = outcome.code in (*FAILURES, Code.SNOOZED) and not outcome.is_final
+        keep_log_ends(state, fence=event.fence, data=event.log_ends, is_final=not may_be_retried)
     report = Report(
         call.uid,
         event.fence,
@@ -91,7 +83,7 @@ def record_event(state: State, *, executor: str, incarnation: int, event: pb.Tas
         cpu_us=min(event.cpu_us, AMOUNT_MAX),
         memory_bytes=min(event.memory_bytes, AMOUNT_MAX),
         step=event.step,
-        paused_limits=paused_limits,
+        paused_limits=_paused_limits(call, event),
     )
     attempts.record(state, executor, report)
 
@@ -145,27 +137,25 @@ def _success(event: pb.TaskEvent, count: int) -> Outcome:
     return Outcome(Code.SUCCEEDED, values, blobs)
 
 
-def _failure(call: Call, task: TaskSpec, event: pb.TaskEvent) -> Outcome:
-    values, blobs = _exception_of(event)
-    exit_code = event.exit_code
-    has_exited = isinstance(task.work, Command) and 0 < exit_code < NOT_STARTED
-    code = _CODES.get(exit_code, Code.CRASHED)
-    if code is Code.CRASHED and (values or has_exited):
-        code = Code.RAISED
-
-    # Only the worker has the class of an exception, so it has compared the exception with `retry_on`.
-    is_final = event.final or (not values and _is_excluded(call, task, exit_code))
-    message = cut(event.error[:ERROR_CHARS_MAX]) or f"exit code {exit_code}"
-    if exit_code >= NOT_STARTED:
-        exit_code = 0
+def _outcome_of(state: State, call: Call, event: pb.TaskEvent) -> Outcome:
+    """Return the outcome of an attempt that has not succeeded."""
+    code, caused_by = _CODES[event.cause], _CAUSED_BY.get(event.cause)
+    values, blobs = _exception_of(event)  # after a stop, of a cleanup that has failed
+    message = cut(event.error[:ERROR_CHARS_MAX])
     retry_after_ms = min(event.retry_after_ms, TIMEOUT_MS_MAX)
-    caused_by = Code.CRASHED if event.exit_code == HUNG else None
+    if code is Code.SNOOZED:
+        return outcomes.snooze(message, retry_after_ms)
+    if code not in FAILURES:
+        return Outcome(code, values, blobs, message, caused_by=caused_by)
+    exit_code = event.exit_code if code in (Code.RAISED, Code.CRASHED) else 0
+    # Only the worker has the class of an exception, so it has compared the exception with `retry_on`.
+    is_final = event.final or (not values and _is_excluded(state, call, code, exit_code))
     return Outcome(code, values, blobs, message, exit_code, is_final, caused_by, retry_after_ms=retry_after_ms)
 
 
 def _paused_limits(call: Call, event: pb.TaskEvent) -> tuple[str, ...]:
     """Return the ids of the limits that a snooze asks to pause; none if its exception cannot be read."""
-    if len(event.exception) > EXCEPTION_BYTES_MAX:
+    if event.cause != Cause.SNOOZED or len(event.exception) > EXCEPTION_BYTES_MAX:
         return ()
     try:
         names = previews.paused_limits(msgpack.decode(event.exception, type=bytes))
@@ -174,18 +164,14 @@ def _paused_limits(call: Call, event: pb.TaskEvent) -> tuple[str, ...]:
     return tuple(limit_id(call.request.project, name) for name in names)
 
 
-def _is_excluded(call: Call, task: TaskSpec, exit_code: int) -> bool:
+def _is_excluded(state: State, call: Call, code: Code, exit_code: int) -> bool:
     """Whether `retry_on` excludes a failure without an exception."""
-    retry = task.retry
-    if not retry.retry_on:
+    retry = payloads.task_spec_of(state, call).retry
+    if not retry.retry_on or exit_code in retry.retry_on:
         return False
-    if exit_code in (NOT_STARTED, EXECUTOR_FAULT) and retry.attempts and len(call.lost_on) < FREE_FAULTS:
+    if code in (Code.NOT_STARTED, Code.EXECUTOR_FAULT) and retry.attempts and len(call.lost_on) < FREE_FAULTS:
         return False  # the executor is probably to blame, so this attempt uses up no retry
-    if isinstance(task.work, Command) and exit_code in retry.retry_on:
-        return False
-    if isinstance(task.work, Command) and 0 < exit_code < NOT_STARTED:
-        return True
-    return not retry.retries_crashes
+    return exit_code > 0 or not retry.retries_crashes
 
 
 def _exception_of(event: pb.TaskEvent) -> outcomes.Values:
@@ -198,17 +184,3 @@ def _exception_of(event: pb.TaskEvent) -> outcomes.Values:
     except (ValueError, RecursionError):
         return (), ()
     return values, blobs
-
-
-def _interruption(event: pb.TaskEvent) -> Outcome:
-    """Return the outcome of a stopped or released attempt. Only the event shows whether a short attempt has begun. If
-    it has, it keeps its number, under which the executor has stored its log."""
-    code = Code.STOPPED
-    if event.kind == "released" and event.exit_code == NOT_STARTED:
-        return Outcome(Code.GIVEN_BACK, caused_by=Code.NOT_STARTED)
-    if event.exit_code == RUN_ALONE:
-        code = Code.RUN_ALONE
-    elif event.kind == "released" and not event.run_us and not event.error:
-        code = Code.GIVEN_BACK
-    values, blobs = _exception_of(event)  # of a cleanup that has failed
-    return Outcome(code, values, blobs, cut(event.error[:ERROR_CHARS_MAX]))

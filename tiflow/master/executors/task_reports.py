@@ -10,6 +10,7 @@ from functools import partial
 
 import structlog
 
+from tiflow.compat import wire
 from tiflow.errors import NoSpace, Rejected
 from tiflow.master.executors.session import Session
 from tiflow.master.executors.task_events import bug_outcome, end_lease, record_event
@@ -18,7 +19,7 @@ from tiflow.master.replica.proposer import BRIEF_HOLD_S
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.calls import stands_alone
 from tiflow.sched.actions.lookup import call_with_fence
-from tiflow.spec.model import PROCESS_STOPPING
+from tiflow.spec.causes import Cause
 
 log = structlog.get_logger()
 HOLD_S = 0.05  #: at 50 starts per second, nine in ten reports meet a start within this time
@@ -53,11 +54,12 @@ class TaskReports:
         awaited, replies = self._term.awaited_reports, []
         now_s = self._now_s()
         for event in events:
-            if event.exit_code == PROCESS_STOPPING:
+            wire.add_cause(event)
+            if event.cause == Cause.PROCESS_STOPPING:
                 self._avoid_process(event.fence)
             is_delivered = event.fence in awaited and awaited[event.fence](session, event)
             held_until = None
-            if batch.may_wait and event.kind in ("started", "succeeded"):
+            if batch.may_wait and event.cause in (Cause.STARTED, Cause.SUCCEEDED):
                 held_until = partial(self._held_until, event, now_s, is_delivered)
             replies.append(enqueue(partial(record, event=event), held_until=held_until))
         replies[-1].add_done_callback(partial(self._acknowledge, batch, replies))
@@ -77,7 +79,7 @@ class TaskReports:
         call = call_with_fence(state, event.fence)
         if call is None or call.uid in term.watched or not stands_alone(state, call):
             return 0
-        if event.kind == "succeeded" and call.uid in term.awaited_ends:
+        if event.cause == Cause.SUCCEEDED and call.uid in term.awaited_ends:
             return 0
         return arrived_s + HOLD_S
 

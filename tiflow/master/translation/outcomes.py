@@ -118,9 +118,9 @@ def _values_of(results: Sequence[Result]) -> Values:
     return values, tuple(result.blob for result in results if isinstance(result, KeptResult) and result.is_blob)
 
 
-def as_snooze(failure: Outcome) -> Outcome:
+def snooze(reason: str, retry_after_ms: int) -> Outcome:
     """Return the outcome of an attempt that has snoozed."""
-    return Outcome(Code.SNOOZED, message=failure.message, retry_after_ms=max(1, failure.retry_after_ms))
+    return Outcome(Code.SNOOZED, message=reason, retry_after_ms=max(1, retry_after_ms))
 
 
 def results_of(outcome: Outcome) -> bytes:
@@ -148,7 +148,7 @@ def error_text(state: State, call: Call, outcome: Outcome, attempts: Sequence[Pa
         attempts: The attempts of that item or step.
     """
     match outcome.code:
-        case Code.LOST if outcome.exit_code == Ending.MASTERS_ABSENT:
+        case Code.LOST if Ending.MASTERS_ABSENT in (outcome.exit_code, attempts and attempts[-1].exit_code):
             return "lost too many times, most recently during an outage of the masters"
         case Code.LOST if attempts is None:
             return _losses_text(state, call.lost_on)

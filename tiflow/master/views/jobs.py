@@ -4,6 +4,7 @@ from msgspec import DecodeError, msgpack
 from msgspec.structs import asdict, astuple, replace
 
 from tiflow.base import bitsets
+from tiflow.compat.ends import LOST_INPUT_ERROR
 from tiflow.errors import NotFound
 from tiflow.master.translation import payloads
 from tiflow.master.translation.input_jobs import responsible_input
@@ -297,7 +298,7 @@ def _failed_input(state: State, job: Call) -> tuple[str, int, int]:
         return "", 0, 0
     uses = payloads.arguments_of(state, job).input_jobs
     task = next((use.start for use in uses if use.uid == row.source), 0)
-    exit_code = 0 if row.outcome is None else row.outcome.exit_code
+    exit_code = 0 if row.outcome is None else row.outcome.real_exit_code
     return row.job_id, task, exit_code
 
 
@@ -518,4 +519,5 @@ def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
 def archived_info(row: JobRow) -> JobInfo:
     """Return the view of an archived job."""
     assert row.info is not None, "lists have only complete rows"
-    return _decode_info(row.info)
+    info = _decode_info(row.info)
+    return replace(info, failed_input_exit_code=0) if info.error == LOST_INPUT_ERROR else info

@@ -228,7 +228,7 @@ def _ended(state: State, job: Call, result: ResultRange, row: int, start: int, s
         name, error, exception = "failed", task_error(state, job, result, start), exception_of(outcome)
     if not result.attempts:
         ended = EndedTasks(start, stop, 0, name, "", job.ended_at_ms, error, 0.0, 0, row, "", values, exception)
-        return replace(ended, exit_code=outcome.exit_code)  # the exit code of a failed input
+        return replace(ended, exit_code=outcome.real_exit_code)  # the exit code of a failed input
 
     attempt = result.attempts[-1]
     # A later incarnation of the executor uses the same directory, and still has the large results.
@@ -241,7 +241,7 @@ def _ended(state: State, job: Call, result: ResultRange, row: int, start: int, s
         stop=stop,
         attempt=attempt.number,
         outcome=name,
-        exit_code=outcome.exit_code,
+        exit_code=outcome.real_exit_code,
         executor=attempt.executor,
         ended_at_ms=attempt.ended_at_ms,
         error=error,

@@ -442,7 +442,7 @@ def _begin_work(state: State, holder: LeaseHolder, spec: StepSpec, remote: Remot
     if remote is not None and remote.failure:
         failure = calls.Outcome(Code.RAISED, message=remote.failure, retry_after_ms=remote.retry_after_ms)
         if remote.is_snooze:
-            failure = outcomes.as_snooze(failure)
+            failure = outcomes.snooze(remote.failure, remote.retry_after_ms)
         run_us = remote.run_us
     starting.store(state, work, Level.ADDED if failure is None else Level.DONE, state.calls[holder.uid].version)
     sources = _sources_of(state, holder.uid, spec)

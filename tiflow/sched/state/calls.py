@@ -138,6 +138,11 @@ class Outcome(Record, frozen=True):
     retry_after_ms: Millis = 0  #: the delay that the attempt has asked for; 0 if the backoff applies
 
     @property
+    def real_exit_code(self) -> int:
+        """The exit code that users see. After a loss, the field `exit_code` describes the executor instead."""
+        return 0 if Code.LOST in (self.code, self.caused_by) else self.exit_code
+
+    @property
     def was_killed(self) -> bool:
         """Whether the call's process was killed or lost, so that the process could not report the failure."""
         if self.code is Code.TIMED_OUT:

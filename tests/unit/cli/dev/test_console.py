@@ -16,8 +16,9 @@ from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.dev.debugger import Debugger
 from tiflow.exec.dev.feed import Feed
 from tiflow.exec.dev.protocol import Ended, Printed
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
 from tiflow.python import running
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Command, Python, TaskSpec
 
 

@@ -2,6 +2,7 @@
 
 import math
 
+from tests.unit.exec.fake_leader import kind_of
 from tiflow.exec.agent.core import Agent
 
 
@@ -14,7 +15,7 @@ def leased(slots=1, until=10.0):
 def reports(agent):
     found = []
     while agent.report_queue.sendable:
-        found += [(r.kind, r.fence, r.start, r.stop) for r in agent.report_queue.take().reports]
+        found += [(kind_of(r), r.fence, r.start, r.stop) for r in agent.report_queue.take().reports]
     return found
 
 

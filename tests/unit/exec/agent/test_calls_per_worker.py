@@ -10,8 +10,9 @@ from tests.unit.exec.agent.support import check_indexes
 from tiflow.exec.agent.actions import Assignment, Cancel, Kill, Run, call_id
 from tiflow.exec.agent.calls_per_worker import FINISH_S_MAX, Death
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.ends import Cause, TaskEnd
-from tiflow.spec.model import HUNG, PROCESS_STOPPING, RUN_ALONE, TIMED_OUT, Python, TaskSpec
+from tiflow.exec.ends import TaskEnd
+from tiflow.spec.causes import Cause
+from tiflow.spec.model import Python, TaskSpec
 
 
 def calls(fence, count, worker="a", timeout_ms=0, attempt=1, **fields):
@@ -26,7 +27,7 @@ def leased(slots):
 
 
 def ends(agent):
-    return {one.fence: (one.kind, one.exit_code) for one in agent.report_queue.unacknowledged()}
+    return {one.fence: one.cause for one in agent.report_queue.unacknowledged()}
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
@@ -42,7 +43,7 @@ def test_a_call_that_times_out_while_the_loop_is_blocked_fails_instead_of_runnin
     else:
         agent.calls_ended(victim.slot, [(call, TaskEnd(Cause.SUCCEEDED, 1, results=[b"\xc0"]))], now=1.9)
 
-    assert ends(agent)[1] == ("failed", HUNG if is_killed else TIMED_OUT)
+    assert ends(agent)[1] == (Cause.HUNG if is_killed else Cause.TIMED_OUT)
 
 
 @pytest.mark.parametrize(("ends_at", "kind"), [(0.4, "succeeded"), (0.6, "released")])
@@ -70,7 +71,7 @@ def test_calls_whose_process_keeps_dying_before_any_batch_run_alone_in_the_end()
         runs = agent.shared_worker_died(run.slot, Death("out of memory"), now=0.0)
 
     assert runs == []
-    assert ends(agent) == {1: ("released", RUN_ALONE)}
+    assert ends(agent) == {1: Cause.RUN_ALONE}
 
 
 def test_a_transfer_protects_only_its_own_call_and_only_while_it_lasts():
@@ -92,7 +93,7 @@ def test_a_call_that_outlasts_its_grace_is_charged_and_repeats_no_other_call_for
 
     assert agent.tick({}, now=2.0) == [Kill(run.slot)]
     agent.shared_worker_died(run.slot, Death("killed"), now=2.1)
-    assert ends(agent) == {1: ("failed", HUNG), 2: ("released", 0), 3: ("released", RUN_ALONE)}
+    assert ends(agent) == {1: Cause.HUNG, 2: Cause.RELEASED, 3: Cause.RUN_ALONE}
 
 
 @pytest.mark.parametrize(
@@ -128,7 +129,7 @@ def test_a_process_takes_no_calls_until_its_stopped_thread_has_ended():
     (started,) = agent.assign([calls(4, 1)], now=4.0)
 
     assert (started.slot, started.assignment.fence) == (run.slot, 4)
-    assert ends(agent).items() >= {1: ("failed", TIMED_OUT), 3: ("released", PROCESS_STOPPING)}.items()
+    assert ends(agent).items() >= {1: Cause.TIMED_OUT, 3: Cause.PROCESS_STOPPING}.items()
     assert agent.tick({}, now=600.0) == []
 
 
@@ -193,7 +194,7 @@ def test_each_call_is_reported_once_and_processes_never_exceed_the_slots(events)
             end(number)
         elif event == "fail" and running:
             slot = min(running)
-            failure = failures[running[slot][0]] = (running[slot][0], TaskEnd(Cause.FAILED, 1, error="E"))
+            failure = failures[running[slot][0]] = (running[slot][0], TaskEnd(Cause.RAISED, 1, error="E"))
             perform(agent.calls_ended(slot, [], now, failures=[failure]))
         elif event == "refuse" and running:
             slot, call = take(number)
@@ -215,22 +216,22 @@ def test_the_threads_of_a_failed_call_get_its_grace_period():
     agent = leased(1)
     failed, _ = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
     agent.calls_ended(
-        failed.slot, [], now=0.5, failures=[(call_id(failed.number, 0), TaskEnd(Cause.FAILED, 1, error="E"))]
+        failed.slot, [], now=0.5, failures=[(call_id(failed.number, 0), TaskEnd(Cause.RAISED, 1, error="E"))]
     )
 
     assert agent.tick({}, now=1.4) == []
     assert agent.tick({}, now=1.5) == [Kill(failed.slot)]
     agent.shared_worker_died(failed.slot, Death("killed"), now=1.6)
-    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
+    assert ends(agent) == {1: Cause.RAISED, 2: Cause.RELEASED}
 
 
 def test_a_call_that_had_failed_before_its_stop_keeps_its_failure():
     agent = leased(1)
     runs = agent.assign([calls(1, 1), calls(2, 1)], now=0.0)
-    early, late = ((call_id(run.number, 0), TaskEnd(Cause.FAILED, 1, error="E")) for run in runs)
+    early, late = ((call_id(run.number, 0), TaskEnd(Cause.RAISED, 1, error="E")) for run in runs)
     agent.calls_ended(runs[0].slot, [], now=0.5, failures=[early])
 
     agent.release(now=1.0)
     agent.calls_ended(runs[0].slot, [early, late], now=1.1, failures=[late])
 
-    assert ends(agent) == {1: ("failed", 0), 2: ("released", 0)}
+    assert ends(agent) == {1: Cause.RAISED, 2: Cause.RELEASED}

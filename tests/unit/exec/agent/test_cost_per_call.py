@@ -19,13 +19,15 @@ import pytest
 
 from tests.support.python_calls import counted_calls
 from tests.unit.exec.conftest import context_in
+from tests.unit.exec.fake_leader import kind_of
 from tiflow.exec.agent.actions import Assignment, Run, call_id
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.ends import Cause, End, TaskEnd
+from tiflow.exec.ends import End, TaskEnd
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.workers.process import WorkerProcess
 from tiflow.exec.worker.protocol import shared_calls
 from tiflow.exec.worker.protocol.memory import SharedMemory
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Program, Python, TaskSpec
 
 FEW, MANY = 2, 24
@@ -113,7 +115,7 @@ class World:
     def take_reports(self) -> list[str]:
         batch = self.agent.report_queue.take()
         self.agent.report_queue.acknowledge(batch.seq)
-        return [report.kind for report in batch.reports]
+        return [kind_of(report) for report in batch.reports]
 
     def long_leases(self) -> dict[str, float]:
         """Return what the supervisor knows."""

@@ -13,6 +13,7 @@ from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from tests.unit.exec.agent.support import check_indexes, leased, reports
+from tests.unit.exec.fake_leader import kind_of
 from tiflow.exec.agent.actions import (
     Assignment,
     Kill,
@@ -29,8 +30,9 @@ from tiflow.exec.agent.core import Agent
 from tiflow.exec.agent.decisions.yielding import RESUME_S_MAX, YIELDED_PER_SLOT
 from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.report_queue import PendingReport
-from tiflow.exec.ends import Cause, TaskEnd
-from tiflow.spec.model import EXECUTOR_FAULT, HUNG, NOT_STARTED, TIMED_OUT, Command, KeptResult, Python, TaskSpec
+from tiflow.exec.ends import TaskEnd
+from tiflow.spec.causes import Cause
+from tiflow.spec.model import Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
@@ -78,7 +80,7 @@ def test_a_single_task_is_reported_only_when_its_large_result_is_replicated(work
     assert (reports(agent), agent.leases.has(1)) == ([("succeeded", 1, 0, 1)], False)
 
 
-def test_a_failure_keeps_its_step_and_exit_code_while_its_exception_is_replicated():
+def test_a_failure_keeps_its_step_and_cause_while_its_exception_is_replicated():
     agent, exception = leased(), KeptResult(9_999, "sha", is_blob=True)
     (run,) = agent.assign([assignment(1, 1)], 0.0)
     agent.tasks_ended(
@@ -88,7 +90,7 @@ def test_a_failure_keeps_its_step_and_exit_code_while_its_exception_is_replicate
     agent.replicated(1, exception)
 
     (report,) = agent.report_queue.take().reports
-    assert (report.step, report.exit_code) == (3, EXECUTOR_FAULT)
+    assert (report.step, report.cause) == (3, Cause.EXECUTOR_FAULT)
 
 
 def test_with_at_most_once_a_failed_replication_is_not_the_tasks_own_failure():
@@ -100,7 +102,7 @@ def test_with_at_most_once_a_failed_replication_is_not_the_tasks_own_failure():
 
     agent.replicated(1, None, "no room")
 
-    assert [report.exit_code for report in agent.report_queue.take().reports] == [EXECUTOR_FAULT]
+    assert [report.cause for report in agent.report_queue.take().reports] == [Cause.EXECUTOR_FAULT]
 
 
 @pytest.mark.parametrize(
@@ -131,7 +133,7 @@ def test_workflows_share_a_slot_while_their_steps_are_committed_but_never_run_at
     assert [agent.answered(run.slot, 0.0) for run in runs[:3]] == [True, False, False]
     assert agent.yield_slot(first.slot, first.number, 0.0) == [Resume(runs[1].slot)]
     assert agent.drain(0.0) == [Skip(run.slot, run.number) for run in runs]
-    assert agent.worker_died(runs[1].slot, runs[1].number, 0, TaskEnd(Cause.FAILED, error="killed"), 0.0) == [
+    assert agent.worker_died(runs[1].slot, runs[1].number, 0, TaskEnd(Cause.CRASHED, error="killed"), 0.0) == [
         Resume(runs[2].slot)
     ]
 
@@ -179,9 +181,9 @@ def test_only_the_deadline_of_the_running_step_stops_a_workflow():
     assert agent.tick({}, 5.0) == [Skip(0, run.number), Terminate(0, "timeout")]
     assert agent.tick({}, 5.0 + STEP_GRACE_S) == [Kill(0)]
 
-    agent.worker_died(0, run.number, 0, TaskEnd(Cause.FAILED, error="killed", step=3), 20.0)
+    agent.worker_died(0, run.number, 0, TaskEnd(Cause.CRASHED, error="killed", step=3), 20.0)
     (report,) = agent.report_queue.take().reports
-    assert (report.error, report.exit_code, report.step) == ("timed out after 2 s", HUNG, 2)
+    assert (report.error, report.cause, report.step) == ("timed out after 2 s", Cause.HUNG, 2)
 
 
 def test_a_timed_step_that_ignores_a_cancellation_leaves_time_for_the_cleanup():
@@ -220,7 +222,7 @@ def test_a_task_with_a_timeout_cannot_hang_before_its_function(stage, limit_s, e
 
     assert agent.tick({0: (run.number, 0, 0.0)}, limit_s - 0.1, {0: stage}) == []
     assert Kill(0) in agent.tick({0: (run.number, 0, 0.0)}, limit_s, {0: stage})
-    agent.worker_died(0, run.number, 0, TaskEnd(Cause.FAILED, error="killed"), limit_s)
+    agent.worker_died(0, run.number, 0, TaskEnd(Cause.CRASHED, error="killed"), limit_s)
 
     assert [report.error for report in agent.report_queue.take().reports] == [error]
 
@@ -259,9 +261,9 @@ def test_heartbeats_count_from_the_start_of_the_function_and_do_not_extend_its_t
     if worker:
         agent.calls_ended(run.slot, [(call_id(run.number, 0), TaskEnd(Cause.SUCCEEDED, 1, results=[b"\xc0"]))], now)
     else:
-        agent.worker_died(run.slot, run.number, 0, TaskEnd(Cause.FAILED, error="killed"), now)
+        agent.worker_died(run.slot, run.number, 0, TaskEnd(Cause.CRASHED, error="killed"), now)
     *_, report = agent.report_queue.unacknowledged()
-    assert (report.kind, report.exit_code) == ("failed", TIMED_OUT if worker else HUNG)
+    assert report.cause is (Cause.TIMED_OUT if worker else Cause.HUNG)
     assert re.search(error, report.error)
 
 
@@ -402,10 +404,10 @@ def test_a_command_has_a_slot_of_its_own_and_may_have_a_result():
 
     agent.command_ended(0, runs[0].number, TaskEnd(Cause.SUCCEEDED, 5, exit_code=0, results=[b"r"]), now=1.0)
     agent.command_ended(
-        1, runs[1].number, TaskEnd(Cause.FAILED, 5, error="ValueError: x", final=True, exit_code=0), now=1.0
+        1, runs[1].number, TaskEnd(Cause.RAISED, 5, error="ValueError: x", final=True, exit_code=0), now=1.0
     )
 
-    ended = [(r.kind, r.start, r.results, r.error, r.final) for r in agent.report_queue.take().reports]
+    ended = [(kind_of(r), r.start, r.results, r.error, r.final) for r in agent.report_queue.take().reports]
     assert ended == [("succeeded", 0, [b"r"], "", False), ("failed", 1, None, "ValueError: x", True)]
 
 
@@ -419,7 +421,7 @@ def test_a_task_receives_the_reason_why_it_is_stopped():
     assert agent.tick({}, now=1.1) == [Kill(0), Kill(1)]
     for slot, run in enumerate((first, second)):
         agent.command_ended(
-            slot, run.number, TaskEnd(Cause.FAILED, 5, error="killed by SIGKILL", exit_code=-9), now=1.2
+            slot, run.number, TaskEnd(Cause.CRASHED, 5, error="killed by SIGKILL", exit_code=-9), now=1.2
         )
     assert reports(agent) == [("canceled", 1, 0, 1), ("canceled", 2, 0, 1)]
 
@@ -525,7 +527,7 @@ def test_a_crash_fails_only_the_running_task():
     agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 2, results=[b"x", b"x"]), now=0.2)
 
     (again,) = agent.worker_died(
-        0, run.number, 3, TaskEnd(Cause.FAILED, error="worker was killed by SIGSEGV"), now=0.3
+        0, run.number, 3, TaskEnd(Cause.CRASHED, error="worker was killed by SIGSEGV"), now=0.3
     )
 
     assert (again.start, again.stop) == (4, 9)
@@ -538,9 +540,9 @@ def test_the_run_time_of_a_task_that_crashed_its_worker_is_reported():
     (run,) = agent.assign([assignment(1, 3)], now=0.0)
     agent.tick({0: (run.number, 0, 0.5)}, now=1.0)
 
-    agent.worker_died(0, run.number, 0, TaskEnd(Cause.FAILED, error="worker was killed by SIGSEGV"), now=3.5)
+    agent.worker_died(0, run.number, 0, TaskEnd(Cause.CRASHED, error="worker was killed by SIGSEGV"), now=3.5)
 
-    failed = [report for report in agent.report_queue.take().reports if report.kind == "failed"]
+    failed = [report for report in agent.report_queue.take().reports if kind_of(report) == "failed"]
     assert [report.run_us for report in failed] == [3_000_000]
 
 
@@ -551,11 +553,11 @@ def test_a_task_fails_after_three_workers_have_died_before_they_started_it():
     while run is not None:
         deaths += 1
         run = next(
-            iter(agent.worker_died(0, run.number, None, TaskEnd(Cause.FAILED, error="worker ended"), now=0.1)), None
+            iter(agent.worker_died(0, run.number, None, TaskEnd(Cause.CRASHED, error="worker ended"), now=0.1)), None
         )
 
     assert deaths == 3
-    assert [report.exit_code for report in agent.report_queue.unacknowledged()] == [NOT_STARTED]
+    assert [report.cause for report in agent.report_queue.unacknowledged()] == [Cause.NOT_STARTED]
     assert reports(agent) == [("failed", 1, 0, 1)]
 
 
@@ -580,11 +582,11 @@ def test_a_function_that_times_out_is_killed_and_the_rest_of_its_batch_runs():
 
     assert agent.tick({0: (run.number, 1, 0.1)}, now=0.6) == [Skip(0, run.number), Kill(0)]
     (again,) = agent.worker_died(
-        0, run.number, 1, TaskEnd(Cause.FAILED, error="worker was killed by SIGKILL"), now=0.7
+        0, run.number, 1, TaskEnd(Cause.CRASHED, error="worker was killed by SIGKILL"), now=0.7
     )
 
     assert (again.start, again.stop) == (2, 9)
-    failed = next(r for r in agent.report_queue.take().reports if r.kind == "failed")
+    failed = next(r for r in agent.report_queue.take().reports if kind_of(r) == "failed")
     assert failed.error == "timed out after 0.5 s"
 
 
@@ -608,7 +610,7 @@ def test_a_function_is_terminated_before_it_is_killed():
     assert agent.tick({0: (run.number, 1, 0.1)}, now=0.6) == [Skip(0, run.number), Terminate(0, "timeout")]
     assert agent.tasks_ended(0, run.number, TaskEnd(Cause.STOPPED, 500_000), now=0.7) == []
     (again,) = agent.worker_died(
-        0, run.number, 1, TaskEnd(Cause.FAILED, error="worker ended with exit code 0"), now=0.7
+        0, run.number, 1, TaskEnd(Cause.CRASHED, error="worker ended with exit code 0"), now=0.7
     )
 
     assert (again.start, again.stop) == (2, 9)
@@ -639,12 +641,12 @@ def test_a_stop_decides_the_outcome_of_the_running_task_but_not_of_those_that_ha
     if raises:
         agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x", b"x"]), now=0.7)
         agent.tasks_ended(
-            0, run.number, TaskEnd(Cause.FAILED, 1, error="OSError: in the cleanup", final=True), now=0.7
+            0, run.number, TaskEnd(Cause.RAISED, 1, error="OSError: in the cleanup", final=True), now=0.7
         )
     else:
         agent.tasks_ended(0, run.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x", b"x", b"partial"]), now=0.7)
 
-    ends = [(r.kind, r.start, r.stop, r.error, r.final) for r in agent.report_queue.unacknowledged()]
+    ends = [(kind_of(r), r.start, r.stop, r.error, r.final) for r in agent.report_queue.unacknowledged()]
     error = "timed out after 0.5 s" if reason == "timeout" else ""
     assert ends[0] == ("succeeded", 0, 3, "", False)
     assert ends[-1] == (kind, 3, 4, error, False)
@@ -669,7 +671,7 @@ def test_a_command_is_terminated_before_it_is_killed():
     assert agent.revoke([1], now=1.0) == [Skip(0, 1), Terminate(0, "canceled")]
     assert agent.tick({}, now=1.9) == []
     assert agent.tick({}, now=2.0) == [Kill(0)]
-    agent.command_ended(0, 1, TaskEnd(Cause.FAILED, 0, error="killed by SIGKILL", exit_code=-9), now=2.1)
+    agent.command_ended(0, 1, TaskEnd(Cause.CRASHED, 0, error="killed by SIGKILL", exit_code=-9), now=2.1)
     assert reports(agent) == [("canceled", 1, 0, 1)]
 
 
@@ -679,7 +681,7 @@ def test_a_revoked_lease_does_not_continue_after_a_timeout():
     assert agent.tick({0: (run.number, 0, 0.0)}, now=0.5) == [Skip(0, run.number), Kill(0)]
     agent.revoke([1], now=0.6)
 
-    assert agent.worker_died(0, run.number, 0, TaskEnd(Cause.FAILED, error="killed"), now=0.7) == []
+    assert agent.worker_died(0, run.number, 0, TaskEnd(Cause.CRASHED, error="killed"), now=0.7) == []
     assert reports(agent) == [("canceled", 1, 1, 200), ("failed", 1, 0, 1)]
 
 
@@ -723,7 +725,7 @@ def test_a_running_task_that_is_revoked_is_stopped_and_the_others_continue():
     assert agent.revoke_tasks(1, [0], now=0.2) == [], "the task is being stopped already"
     assert agent.revoke_tasks(7, [0], now=0.2) == [], "the lease is unknown"
     agent.tasks_ended(0, first.number, TaskEnd(Cause.STOPPED, 10), now=0.25)
-    agent.worker_died(0, first.number, 1, TaskEnd(Cause.FAILED), now=0.25)
+    agent.worker_died(0, first.number, 1, TaskEnd(Cause.CRASHED), now=0.25)
     agent.tasks_ended(1, second.number, TaskEnd(Cause.SUCCEEDED, 1, results=[b"x"]), now=0.3)
 
     assert reports(agent) == [("canceled", 1, 0, 1), ("succeeded", 1, 1, 2)]
@@ -774,7 +776,7 @@ def test_an_unhealthy_agent_releases_waiting_tasks_and_starts_none_until_it_is_h
     agent.tasks_ended(run_slot, number, TaskEnd(Cause.SUCCEEDED, 10, results=[b"x"]), now=0.2)
     assert agent.batch_ended(run_slot, number, now=0.2) == []
     assert agent.assign([assignment(2, 1)], now=0.3) == []
-    assert {(r.fence, r.start, r.stop, r.kind) for r in agent.report_queue.take().reports} == {
+    assert {(r.fence, r.start, r.stop, kind_of(r)) for r in agent.report_queue.take().reports} == {
         (1, 0, 1, "succeeded"), (1, 1, 3, "released"), (2, 0, 1, "released"),
     }  # fmt: skip
 
@@ -907,15 +909,15 @@ class World:
                 self.check(r)
 
     def check(self, r: PendingReport):
-        if r.kind == "started":
+        if kind_of(r) == "started":
             return
         for index in range(r.start, r.stop):
             key = (self.incarnation, r.fence, index)
             assert key not in self.reported, f"{key} ended twice"
-            self.reported[key] = r.kind
-            assert r.kind != "succeeded" or (r.fence, index) not in self.stopped, f"{key} succeeded after a stop"
+            self.reported[key] = kind_of(r)
+            assert kind_of(r) != "succeeded" or (r.fence, index) not in self.stopped, f"{key} succeeded after a stop"
         if r.results is not None:
-            assert r.kind == "succeeded"
+            assert kind_of(r) == "succeeded"
             assert len(r.results) == r.stop - r.start
 
 
@@ -977,7 +979,7 @@ def check_events(events, slots):
                 run and isinstance(run.assignment.spec.work, Python) and world.progress[slot] < world.stop(run)
             ):
                 world.progress[slot] += 1
-                world.do(agent.tasks_ended(slot, run.number, TaskEnd(Cause.FAILED, 10, error="E"), now))
+                world.do(agent.tasks_ended(slot, run.number, TaskEnd(Cause.RAISED, 10, error="E"), now))
             case "end" if run:
                 del world.running[slot]
                 if isinstance(run.assignment.spec.work, Command):
@@ -987,7 +989,7 @@ def check_events(events, slots):
                             slot,
                             run.number,
                             TaskEnd(
-                                Cause.FAILED if amount % 2 else Cause.SUCCEEDED,
+                                Cause.RAISED if amount % 2 else Cause.SUCCEEDED,
                                 1,
                                 error="E" * (amount % 2),
                                 exit_code=amount % 2,
@@ -1004,7 +1006,7 @@ def check_events(events, slots):
                 if isinstance(run.assignment.spec.work, Command):
                     world.do(
                         agent.command_ended(
-                            slot, run.number, TaskEnd(Cause.FAILED, 1, error="killed", exit_code=-9), now
+                            slot, run.number, TaskEnd(Cause.CRASHED, 1, error="killed", exit_code=-9), now
                         )
                     )
                 else:
@@ -1014,7 +1016,7 @@ def check_events(events, slots):
                             slot,
                             run.number,
                             at if amount % 2 and at < world.stop(run) else None,
-                            TaskEnd(Cause.FAILED, error="E"),
+                            TaskEnd(Cause.RAISED, error="E"),
                             now,
                         )
                     )
@@ -1029,7 +1031,7 @@ def check_events(events, slots):
                 if not world.all_dying:
                     world.do(
                         agent.worker_died(
-                            slot, run.number, world.progress[slot], TaskEnd(Cause.FAILED, error="E"), now
+                            slot, run.number, world.progress[slot], TaskEnd(Cause.RAISED, error="E"), now
                         )
                     )
             case "time":

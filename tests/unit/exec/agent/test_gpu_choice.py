@@ -13,8 +13,9 @@ from tiflow.config.executor import load_executor
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
 from tiflow.exec.linux.gpus import Gpus, detect
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Command, TaskSpec
 from tiflow.spec.validate import check_task_spec
 

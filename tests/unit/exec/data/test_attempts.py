@@ -8,8 +8,9 @@ from msgspec import msgpack
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.task_logs import last_line
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Command, TaskSpec
 
 ASSIGNMENT = Assignment(1, "j", 7, TaskSpec(work=Command(("false",)), count=1), 0, 1, 1)
@@ -26,7 +27,7 @@ async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_i
         store.add(
             "c",
             [
-                EndedAttempt(ASSIGNMENT, 0, at, 1, TaskEnd(Cause.FAILED, 5, error="x" * 999, exit_code=1))
+                EndedAttempt(ASSIGNMENT, 0, at, 1, TaskEnd(Cause.RAISED, 5, error="x" * 999, exit_code=1))
                 for at in range(5_000)
             ],
             1,
@@ -49,7 +50,7 @@ async def test_recording_continues_after_damage_that_sqlite_does_not_call_so(tmp
         store.add(
             "c",
             [
-                EndedAttempt(ASSIGNMENT, 0, at, 1, TaskEnd(Cause.FAILED, 5, error="x" * 300, exit_code=1))
+                EndedAttempt(ASSIGNMENT, 0, at, 1, TaskEnd(Cause.RAISED, 5, error="x" * 300, exit_code=1))
                 for at in range(count)
             ],
             1,

@@ -14,7 +14,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.exec.conftest import context_in
-from tests.unit.exec.fake_leader import command, eventually, python
+from tests.unit.exec.fake_leader import command, eventually, kind_of, python
 from tiflow.config.executor import RetentionConfig
 from tiflow.config.units import Size
 from tiflow.exec.data import disk_space
@@ -167,7 +167,7 @@ async def test_an_executor_keeps_working_on_a_disk_that_cannot_hold_its_logs(sta
         await leader.until(lambda fence=fence: len(leader.ends(fence)) == 60)
         await eventually(lambda: _has_room(small_disk))
 
-    assert {end.kind for end in leader.ends().values()} == {"succeeded"}
+    assert {kind_of(end) for end in leader.ends().values()} == {"succeeded"}
     assert len(executor.logs(11)["59.1.out"]) == 28_000
     assert not list(executor.data_dir.glob("logs/1???"))
     assert (executor.data_dir / "results/1/0.1").exists()

@@ -19,7 +19,8 @@ from tiflow.exec.data.index.changes import ChangeQueue, LogKey, Stored, Written
 from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.data.set_aside import Lineage
 from tiflow.exec.data.task_logs import AttemptOutput, TaskLogs
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
+from tiflow.spec.causes import Cause
 from tiflow.spec.idempotency_keys import FIRST_FENCE_MAX
 from tiflow.spec.model import Command, TaskSpec
 

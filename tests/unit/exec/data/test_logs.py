@@ -13,7 +13,8 @@ from tiflow.exec.agent.actions import EndedAttempt
 from tiflow.exec.data.index.job_index import JobIndex
 from tiflow.exec.data.logs import BoundedLog, Content, LogReader
 from tiflow.exec.data.task_logs import AttemptOutput, TaskLogs
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
+from tiflow.spec.causes import Cause
 
 STEPS = st.lists(st.one_of(st.integers(1, 3_000), st.just("read")), max_size=30)
 
@@ -112,7 +113,7 @@ def test_submitted_calls_that_succeed_push_out_only_each_other(tmp_path):
         output = AttemptOutput(calls, task, index)
         output.write("stdout", bytes(5_000 if index % 2 else 4_000))
         output.close()
-        calls.end([EndedAttempt(task, 0.0, index, 1, TaskEnd(Cause.FAILED if index == 1 else Cause.SUCCEEDED, 0))])
+        calls.end([EndedAttempt(task, 0.0, index, 1, TaskEnd(Cause.RAISED if index == 1 else Cause.SUCCEEDED, 0))])
 
     job_index.changes.close()
     assert sorted(logs_in(tmp_path, 7)) == ["1.1.out", "4.1.out", "5.1.out"]

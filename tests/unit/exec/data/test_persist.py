@@ -12,17 +12,18 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.exec.conftest import context_in
-from tests.unit.exec.fake_leader import eventually
+from tests.unit.exec.fake_leader import eventually, kind_of
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.data import layout, output_files, persist
 from tiflow.exec.data.results import ResultWriter
-from tiflow.exec.ends import Cause, End
+from tiflow.exec.ends import End
 from tiflow.exec.reports import salvage
 from tiflow.exec.run.python import PythonDriver
 from tiflow.exec.supervisor import helpers
 from tiflow.exec.supervisor.protocol import Exited
 from tiflow.exec.worker.protocol.memory import SharedMemory, create_file
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Python, TaskSpec
 
 LARGE = bytes(100_000)
@@ -88,7 +89,7 @@ def test_salvage_continues_where_the_agent_has_died(tmp_path: Path, sandbox: str
 
     reports = salvage.reports(memory, sandbox)
 
-    assert [(one.fence, one.start, one.kind) for one in reports] == [(5, 3, "succeeded"), (5, 4, "succeeded")]
+    assert [(one.fence, one.start, kind_of(one)) for one in reports] == [(5, 3, "succeeded"), (5, 4, "succeeded")]
     assert is_kept(tmp_path, 3)
     assert is_kept(tmp_path, 4)
 
@@ -110,7 +111,7 @@ def test_salvage_reports_a_single_task_only_if_its_result_is_durable(
     result = ResultWriter(sandbox, 1 << 20).write(7, 0, 1, bytes(size), is_durable=True)
     write(memory, [End(result, 1)], fence=5, start=0)
 
-    assert [report.kind for report in salvage.reports(memory, sandbox)] == kinds
+    assert [kind_of(report) for report in salvage.reports(memory, sandbox)] == kinds
 
 
 def test_salvage_gives_each_prefetched_call_its_own_outcome(sandbox: str, memory: int):
@@ -119,7 +120,7 @@ def test_salvage_gives_each_prefetched_call_its_own_outcome(sandbox: str, memory
     Path(layout.batch_path(sandbox)).write_bytes(salvage.record(replace(first, prefetched=tuple(prefetched))))
     write(memory, [End(b"a", 1), End(None, 1, "error")], fence=5, start=0)
 
-    assert [(one.fence, one.kind) for one in salvage.reports(memory, sandbox)] == [
+    assert [(one.fence, kind_of(one)) for one in salvage.reports(memory, sandbox)] == [
         (5, "succeeded"),
         (6, "failed"),
     ]
@@ -206,6 +207,6 @@ async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_ta
     write(memories[0], ends, is_done=True)
     driver.poll(RUN.slot)
     assert [call[0] for call in agent.method_calls] == ["tasks_ended", "batch_ended"]
-    assert agent.tasks_ended.call_args.args[2].cause is Cause.FAILED
+    assert agent.tasks_ended.call_args.args[2].cause is Cause.RAISED
     os.close(memories[0])
     driver.forget_all()

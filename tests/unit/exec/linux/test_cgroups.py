@@ -11,7 +11,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.exec.conftest import alive
-from tests.unit.exec.fake_leader import command, eventually, python
+from tests.unit.exec.fake_leader import command, eventually, kind_of, python
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.exec.linux import capacity, cgroups
 from tiflow.exec.linux.cgroups import Unusable, set_up
@@ -216,7 +216,7 @@ async def test_a_process_in_another_session_without_environment_dies_with_its_at
     await leader.until(lambda: leader.ends(2))
 
     await eventually(lambda: not alive(int(mark.read_text())))
-    assert leader.ends()[2, 0].kind == "succeeded"
+    assert kind_of(leader.ends()[2, 0]) == "succeeded"
     assert leader.ends()[2, 0].cpu_us > 0
     leader.assign(python(3, "tasks:same", path=[tasks]))
     await leader.until(lambda: leader.ends(3))
@@ -258,7 +258,7 @@ async def test_an_attempt_that_exceeds_its_memory_limit_is_killed_with_an_error_
     await leader.until(lambda: len(leader.ends()) == 3)
 
     assert leader.ends()[1, 0].error == "killed by SIGKILL: out of memory (oom_kill), its limit is 64MiB"
-    assert leader.ends()[2, 0].kind == "succeeded"
+    assert kind_of(leader.ends()[2, 0]) == "succeeded"
     assert leader.ends()[2, 1].error == "worker was killed by SIGKILL: out of memory (oom_kill), its limit is 64MiB"
 
 

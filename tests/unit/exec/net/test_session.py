@@ -10,8 +10,9 @@ from tests.unit.exec.fake_leader import FakeLeader, eventually, python
 from tests.unit.exec.net.support import idle_runner, session_with
 from tiflow.config.settings import TTL_PER_STRETCH
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
 from tiflow.exec.net.stream import connect
+from tiflow.spec.causes import Cause
 
 
 async def test_the_former_masters_of_a_moved_cluster_are_not_tried_again(lead: Any, tmp_path: Path) -> None:

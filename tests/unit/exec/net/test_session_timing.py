@@ -18,6 +18,7 @@ from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.exec.net.session import BUSY_FLUSH_S, COMMANDS_FLUSH_S
 from tiflow.exec.net.timing import WELCOME_S_MIN, SessionTiming
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.causes import Cause
 
 TIMING = SessionTiming()
 
@@ -124,20 +125,20 @@ def test_executors_on_one_machine_send_heartbeats_together_only_in_a_small_clust
 
 
 @pytest.mark.parametrize(
-    ("kind", "results", "waiting", "interval_s"),
+    ("cause", "results", "waiting", "interval_s"),
     [
-        ("succeeded", None, 4, COMMANDS_FLUSH_S),
-        ("succeeded", None, 3, BUSY_FLUSH_S),
-        ("succeeded", [b""] * 3, 4, BUSY_FLUSH_S),
-        ("failed", None, 4, BUSY_FLUSH_S),
+        (Cause.SUCCEEDED, None, 4, COMMANDS_FLUSH_S),
+        (Cause.SUCCEEDED, None, 3, BUSY_FLUSH_S),
+        (Cause.SUCCEEDED, [b""] * 3, 4, BUSY_FLUSH_S),
+        (Cause.RAISED, None, 4, BUSY_FLUSH_S),
     ],
 )
 def test_successes_without_results_are_collected_until_half_of_the_backlog_has_run(
-    tmp_path: Path, kind: str, results: Any, waiting: int, interval_s: float
+    tmp_path: Path, cause: Cause, results: Any, waiting: int, interval_s: float
 ) -> None:
     leader, agent = SilentLeader(), Agent(1)
     agent.leases.waiting_tasks = waiting
-    agent.report_queue.pending = {1: PendingReport(1, 0, 3, kind, results)}
+    agent.report_queue.pending = {1: PendingReport(1, 0, 3, cause, results)}
 
     run_session(leader, tmp_path, agent=agent)
 

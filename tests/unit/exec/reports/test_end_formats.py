@@ -1,34 +1,39 @@
-"""Each way in which a task can end gives the same bytes on the wire and in the spool as in release 0.3.0.
+"""Each way in which a task can end means the same to release 0.4.0 and to this one, on the wire and in the spool.
 
-The agent and its drivers are real. The test plays the processes and the clock. `end_formats.txt` was recorded by
-running these cases with the executor's earlier code. Its columns are the case, the wire and the spool, in base64.
+The agent and its drivers are real. The test plays the processes and the clock. `end_formats.txt` holds the bytes that
+0.3.0 and 0.4.0 produce in these cases. Its columns are the case, the wire and the spool, in base64.
 """
 
 import os
 import sys
-from base64 import b64encode
+from base64 import b64decode
 from collections.abc import AsyncIterator
+from copy import copy
 from itertools import product
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from tests.unit.exec.conftest import context_in
 from tests.unit.exec.fake_leader import eventually
+from tiflow.compat import wire
 from tiflow.exec.agent.actions import Assignment, call_id
 from tiflow.exec.agent.core import Agent
-from tiflow.exec.ends import KINDS, STOPS, Cause, End
+from tiflow.exec.ends import KINDS, STOPS, End
 from tiflow.exec.reports import salvage, spool
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.supervisor.protocol import Exited, StartFailed
 from tiflow.exec.worker.protocol import shared_calls
 from tiflow.exec.worker.protocol.memory import SharedMemory
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.causes import Cause
+from tiflow.spec.data.logs import LogEnd
 from tiflow.spec.gangs import GANG_BROKEN
-from tiflow.spec.model import Command, Python, TaskSpec
+from tiflow.spec.model import Command, Python, Result, TaskSpec
 
 FAILURE = End(None, 5, "E", cpu_us=6, memory_bytes=7, exception=b"x", retry_after_ms=8, step=9)
 MESSAGES = {
@@ -43,6 +48,64 @@ MESSAGES = {
 }
 EXITS = {"exits": Exited("", 0, 6, 7), "fails": Exited("", 3 << 8, 6, 7), "unstarted": StartFailed("", "E", True)}
 REASONS = ("none", "timeout", "canceled", "gang", "shutdown", "lost")
+RECORDED = {
+    case: (b64decode(sent), b64decode(spooled))
+    for case, sent, spooled in (
+        line.split(" ") for line in Path(__file__).with_name("end_formats.txt").read_text().splitlines()
+    )
+}
+
+
+class OldReport(Struct, array_like=True):
+    """A report in the spool, as each release from 0.1.0 to 0.4.0 writes and reads it."""
+
+    fence: int
+    start: int
+    stop: int
+    kind: str
+    results: list[Result] | None = None
+    error: str = ""
+    exit_code: int = 0
+    final: bool = False
+    run_us: int = 0
+    cpu_us: int = 0
+    memory_bytes: int = 0
+    bytes: int = 64
+    exception: Result | None = None
+    step: int = 0
+    retry_after_ms: int = 0
+    log_ends: tuple[LogEnd, ...] = ()
+
+
+def read_by_0_4(report: Any) -> Any:
+    """Return an event or an `OldReport` without the differences that 0.4.0 ignores."""
+    report = copy(report)
+    if isinstance(report, pb.TaskEvent):
+        report.ClearField("cause")
+    if report.kind == "snoozed":  # its executor sends this kind as "failed"
+        report.kind = "failed"
+    if report.kind == "canceled" or (report.kind == "released" and report.exit_code not in (1_000, 1_002, 1_007)):
+        report.exit_code = 0
+    return report
+
+
+def read_today(event: pb.TaskEvent) -> pb.TaskEvent:
+    """Return an event without the fields that the leader ignores."""
+    event = copy(event)
+    wire.add_cause(event)
+    event.ClearField("kind")
+    if event.cause not in (Cause.RAISED, Cause.CRASHED):
+        event.exit_code = 0
+    return event
+
+
+def events_in(batches: list[pb.Events]) -> list[pb.TaskEvent]:
+    return [event for batch in batches for event in batch.events]
+
+
+def old_reports_in(data: bytes) -> list[OldReport]:
+    _, *bodies = spool._bodies(data)
+    return [read_by_0_4(report) for body in bodies for report in msgpack.decode(body, type=list[OldReport])]
 
 
 class World:
@@ -97,11 +160,19 @@ class World:
 
     def check(self, case: str, salvaged: Any = ()) -> None:
         self.spool.keep(self.agent.report_queue)
-        batches = spool.batches([*self.agent.report_queue.unacknowledged(), *salvaged])
-        wire = b"".join(batch.SerializeToString() for batch in batches)
-        spooled = Path(self.spool.path).read_bytes()
-        line = f"{case} {b64encode(wire).decode()} {b64encode(spooled).decode()}"
-        assert line in Path(__file__).with_name("end_formats.txt").read_text().splitlines(), batches
+        reports = [*self.agent.report_queue.unacknowledged(), *salvaged]
+        assert all(report.exit_code < 256 for report in reports)
+        sent, path = events_in(spool.batches(reports)), Path(self.spool.path)
+        old_sent, old_spool = pb.Events.FromString(RECORDED[case][0]).events, RECORDED[case][1]
+        assert [event.cause for event in sent] == [report.cause for report in reports]
+
+        assert list(map(read_by_0_4, sent)) == list(map(read_by_0_4, old_sent)), "a leader of 0.4.0"
+        assert list(map(read_today, old_sent)) == list(map(read_today, sent)), "an executor of 0.4.0"
+        assert old_reports_in(path.read_bytes()) == old_reports_in(old_spool), "going back to 0.4.0"
+        spooled = list(map(read_today, events_in(spool.read(str(path))[1])))
+        assert salvaged or spooled == list(map(read_today, sent))
+        path.write_bytes(old_spool)
+        assert list(map(read_today, events_in(spool.read(str(path))[1]))) == spooled, "a spool of 0.4.0"
 
 
 @pytest.fixture
@@ -172,10 +243,11 @@ async def test_the_ends_of_tasks_that_have_not_begun(world: World):
 def test_a_worker_cannot_claim_the_causes_that_the_agent_decides():
     flags = [name for name in End.__struct_fields__ if isinstance(getattr(FAILURE, name), bool)]
     claimed = set()
-    for result, *values in product((None, b"r"), *[(False, True)] * len(flags)):
-        end = replace(FAILURE, result=result, **dict(zip(flags, values, strict=True))).to_task_end()
+    for result, exception, *values in product((None, b"r"), (None, b"x"), *[(False, True)] * len(flags)):
+        claims = dict(zip(flags, values, strict=True))
+        end = replace(FAILURE, result=result, exception=exception, **claims).to_task_end()
         claimed.add(end.cause)
-        assert (end.exit_code, end.own_cause) == (None, None)
+        assert end.exit_code is None
 
-    assert claimed == {Cause.SUCCEEDED, Cause.FAILED, Cause.SNOOZED, Cause.EXECUTOR_FAULT, *STOPS}
-    assert {*KINDS, *STOPS} == set(Cause)
+    assert claimed == {Cause.SUCCEEDED, Cause.RAISED, Cause.CRASHED, Cause.SNOOZED, Cause.EXECUTOR_FAULT, *STOPS}
+    assert {*KINDS, *STOPS, Cause.STARTED, Cause.GIVEN_BACK} == set(Cause)

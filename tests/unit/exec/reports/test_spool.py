@@ -4,10 +4,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tiflow.exec.agent.report_queue import PendingReport, ReportQueue
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
 from tiflow.exec.reports import spool
 from tiflow.exec.reports.spool import ReportSpool
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import KeptResult
 
 HELLO = pb.Hello(uid="u", boot_id="b", incarnation=7, cluster_id="c", gone=True)
@@ -47,7 +48,7 @@ def test_reports_that_are_not_acknowledged_can_be_read_at_any_time(tmp_path_fact
                 )
                 at[fence] += 2
             case "fail":
-                queue.ended(fence, at[fence], at[fence] + 1, TaskEnd(Cause.FAILED, error="no"))
+                queue.ended(fence, at[fence], at[fence] + 1, TaskEnd(Cause.RAISED, error="no"))
                 at[fence] += 1
             case "start":
                 queue.started(fence, at[fence], at[fence] + 1)
@@ -98,9 +99,9 @@ def test_records_of_another_version_that_cannot_be_read_are_ignored(tmp_path):
 
     path.write_bytes(good + spool._record(b"\x93\xff\xff\xff"))
     assert ends(spool.read(str(path))[1]) == {(1, 0)}
-    other = spool._encode(
-        [PendingReport(1, 1 << 40, 5, "failed"), PendingReport(1, 1, 2, "failed"), PendingReport(-1, 1, 2, "failed")]
-    )
+    ranges = ((1, 1 << 40, 5), (1, 1, 2), (-1, 1, 2))
+    (record,) = spool._records([PendingReport(*one, Cause.RAISED) for one in ranges])
+    (other,) = spool._bodies(record)
     path.write_bytes(good + spool._record(other) + spool._record(other.replace(b"failed", b"\xff" * 6)))
     assert ends(spool.read(str(path))[1]) == {(1, 0), (1, 1)}
     path.write_bytes(spool._record(b"\xff\xff\xff") + good)

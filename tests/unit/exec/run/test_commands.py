@@ -18,11 +18,12 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, descendants
-from tests.unit.exec.fake_leader import assignment, command, eventually, python
+from tests.unit.exec.fake_leader import assignment, command, eventually, kind_of, python
 from tiflow.config.executor import PASS_ENV
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
-from tiflow.spec.model import NOT_STARTED, Command, Ulimits
+from tiflow.spec.causes import Cause
+from tiflow.spec.model import Command, Ulimits
 
 # Each test starts an executor. In the first tier, tests/api covers the main paths on a shared cluster.
 pytestmark = pytest.mark.tier(2)
@@ -40,7 +41,7 @@ async def test_a_command_gets_its_index_item_and_environment(start, leader):
     )  # fmt: skip
     await leader.until(lambda: len(leader.ends()) == 2)
 
-    assert leader.ends()[1, 0].kind == "succeeded"
+    assert kind_of(leader.ends()[1, 0]) == "succeeded"
     assert (leader.ends()[1, 1].error, leader.ends()[1, 1].exit_code) == ("exit code 1: oops", 1)
     assert executor.logs(1)["0.1.out"] == "0 {index} 0 j7 m0\n"
     assert executor.logs(1)["1.1.out"] == '1 {"k":1} 1 j7 m1\n'
@@ -80,7 +81,7 @@ async def test_the_error_of_a_command_says_why_it_did_not_run_or_was_killed(star
         3: ("timed out after 0.2 s", False),
         4: ("program 'windows' begins with '#!/bin/sh\\r', but that program is missing", True),
     }
-    assert leader.ends()[1, 0].exit_code == NOT_STARTED
+    assert leader.ends()[1, 0].cause == Cause.NOT_STARTED
 
 
 async def test_an_item_that_makes_no_valid_command_fails_only_its_own_task(start, leader):
@@ -100,7 +101,7 @@ async def test_an_item_that_makes_no_valid_command_fails_only_its_own_task(start
     await leader.until(lambda: len(leader.ends()) == 8)
 
     ends = [leader.ends()[1, index] for index in range(8)]
-    assert [(end.kind, end.final) for end in ends] == [("failed", True)] * 7 + [("succeeded", False)]
+    assert [(kind_of(end), end.final) for end in ends] == [("failed", True)] * 7 + [("succeeded", False)]
     for end, error in zip(ends, bad.values(), strict=False):
         assert end.error.startswith(error)
 
@@ -123,7 +124,7 @@ async def test_an_invalid_assignment_fails_only_its_own_tasks(start, leader):
     )
     await leader.until(lambda: len(leader.ends()) == 7)
 
-    errors = {key: end.error for key, end in leader.ends().items() if end.kind == "failed"}
+    errors = {key: end.error for key, end in leader.ends().items() if kind_of(end) == "failed"}
     assert sorted(errors) == [(1, 0), (2, 0), (3, 0), (4, 0), (5, 0), (5, 1)]
     assert "unknown field `of_tomorrow`; upgrade the executor" in errors[1, 0]
     assert errors[2, 0].startswith("the executor cannot accept this assignment: MessagePack data is malformed")
@@ -144,7 +145,7 @@ async def test_the_stdout_of_a_command_can_be_its_result(start, leader):
     await leader.until(lambda: len(leader.ends()) == len(commands))
 
     ends = {uid: end for (uid, _), end in leader.ends().items()}
-    results = {uid: msgpack.decode(end.results)[0] for uid, end in ends.items() if end.kind == "succeeded"}
+    results = {uid: msgpack.decode(end.results)[0] for uid, end in ends.items() if kind_of(end) == "succeeded"}
     results[3] = (executor.data_dir / "results/3/0.1").read_bytes()
     assert {uid: msgpack.decode(result) for uid, result in results.items()} == {
         uid: expected for uid, (_, expected) in commands.items() if expected is not None
@@ -195,7 +196,7 @@ async def test_expensive_patterns_of_a_job_can_be_stopped_and_delay_no_other_job
     leader.assign(assignment(2, Command(("echo", "hi"), result="stdout"), 0, 1))
     await leader.until(lambda: len(leader.ends()) == 2)
 
-    assert (leader.ends()[1, 0].kind, leader.results(2)) == ("canceled", {0: "hi\n"})
+    assert (kind_of(leader.ends()[1, 0]), leader.results(2)) == ("canceled", {0: "hi\n"})
     await eventually(lambda: len(descendants(executor.supervisor)) == 2)  # the clean worker processes
 
 
@@ -208,7 +209,7 @@ async def test_only_the_newest_output_of_a_command_is_kept(start, leader):
     )
     await leader.until(lambda: len(leader.ends()) == 2)
 
-    assert {end.kind for end in leader.ends().values()} == {"succeeded"}
+    assert {kind_of(end) for end in leader.ends().values()} == {"succeeded"}
     whole = "".join(f"{number}\n" for number in range(1, 100_001)).encode()
     async with grpc.aio.insecure_channel(executor.address) as channel:
         for job_uid, bytes_max in ((1, 200_000), (2, 100_000)):
@@ -246,7 +247,7 @@ async def test_background_processes_get_the_grace_period_while_other_commands_en
     await leader.until(lambda: len(leader.ends()) == 3)
 
     assert leader.results(1) == {0: "all\n"}
-    assert [leader.ends()[fence, 0].kind for fence in (2, 3)] == ["succeeded", "canceled"]
+    assert [kind_of(leader.ends()[fence, 0]) for fence in (2, 3)] == ["succeeded", "canceled"]
     assert "background processes of this command were killed" in executor.logs(2)["0.1.err"]
 
 
@@ -303,7 +304,7 @@ async def test_revoked_tasks_are_canceled(start, leader, tasks):
     leader.revoke(1, 2)
     await leader.until(lambda: len(leader.ends()) == 6)
 
-    assert {e.kind for e in leader.ends().values()} == {"canceled"}
+    assert {kind_of(e) for e in leader.ends().values()} == {"canceled"}
 
 
 async def test_a_canceled_function_runs_its_finally_block_and_ends_at_once(start, leader, tasks, tmp_path):
@@ -317,7 +318,7 @@ async def test_a_canceled_function_runs_its_finally_block_and_ends_at_once(start
     leader.revoke(2)
     await leader.until(lambda: len(leader.ends()) == 3)
 
-    assert {e.kind for e in leader.ends().values()} == {"canceled"}
+    assert {kind_of(e) for e in leader.ends().values()} == {"canceled"}
     assert (tmp_path / "mark.clean").exists()
     await eventually(lambda: not any(alive(int(pid)) for pid in mark.read_text().split()))
     leader.assign(python(3, "tasks:same", path=[tasks]))
@@ -339,7 +340,7 @@ async def test_a_function_that_ignores_its_termination_is_killed_after_its_grace
     await leader.until(lambda: leader.ends())
 
     assert time.monotonic() - revoked > 0.25
-    assert {e.kind for e in leader.ends().values()} == {"canceled"}
+    assert {kind_of(e) for e in leader.ends().values()} == {"canceled"}
 
 
 async def test_a_function_that_times_out_runs_its_finally_block_and_the_rest_of_its_batch_runs(
@@ -355,7 +356,7 @@ async def test_a_function_that_times_out_runs_its_finally_block_and_the_rest_of_
 
     assert leader.ends()[2, 5].error == TIMED_OUT
     assert (tmp_path / "mark.clean").exists()
-    assert sum(e.stop - e.start for e in leader.events if e.kind == "succeeded") == 99
+    assert sum(e.stop - e.start for e in leader.events if kind_of(e) == "succeeded") == 99
     before, after = leader.results(2)[4], leader.results(2)[99]
     assert before != after  # the worker process was replaced
 
@@ -398,7 +399,7 @@ async def test_tasks_have_only_the_environment_that_the_settings_name(start, lea
     variables = leader.results(2)[0]
     added = {name: variables[name] for name in variables if not any(fnmatchcase(name, one) for one in PASS_ENV)}
     assert added == {"MINE_A": "a", "GIVEN": "g", "CUDA_VISIBLE_DEVICES": ""}
-    assert leader.ends()[3, 0].kind == "succeeded"
+    assert kind_of(leader.ends()[3, 0]) == "succeeded"
 
 
 async def test_an_attempt_cannot_exceed_its_limits_of_memory_and_open_files(start, leader, tasks):
@@ -414,7 +415,7 @@ async def test_an_attempt_cannot_exceed_its_limits_of_memory_and_open_files(star
     leader.assign(python(6, "os:nice", path=[tasks], items=msgpack.encode([0]), ulimits=limits))
     await leader.until(lambda: len(leader.ends()) == 7)
 
-    ends = {key: (end.kind, end.error.partition(":")[0]) for key, end in leader.ends().items()}
+    ends = {key: (kind_of(end), end.error.partition(":")[0]) for key, end in leader.ends().items()}
     assert ends == {
         (1, 0): ("succeeded", ""), (1, 1): ("failed", "MemoryError"), (2, 0): ("succeeded", ""),
         (3, 0): ("failed", "OSError"), (4, 0): ("succeeded", ""), (5, 0): ("succeeded", ""),
@@ -429,7 +430,7 @@ async def test_a_segfault_is_reported_and_fails_only_its_attempt(start, leader, 
     leader.assign(python(1, "tasks:segfault_at_1", 3, path=[tasks]), command(2, "sh", "-c", "kill -SEGV $$"))
     await leader.until(lambda: len(leader.ends()) == 4)
 
-    assert {key: end.error for key, end in leader.ends().items() if end.kind == "failed"} == {
+    assert {key: end.error for key, end in leader.ends().items() if kind_of(end) == "failed"} == {
         (1, 1): "worker was killed by SIGSEGV",
         (2, 0): "killed by SIGSEGV",
     }
@@ -473,6 +474,6 @@ async def test_an_executor_raises_its_own_limit_of_open_files_and_not_that_of_it
     Path(go).touch()
     await leader.until(lambda: len(leader.ends(1)) == 60, 30.0)
 
-    assert {end.kind for end in leader.ends(1).values()} == {"succeeded"}
+    assert {kind_of(end) for end in leader.ends(1).values()} == {"succeeded"}
     logs = list(executor.logs(1).values())
     assert logs == ["128\n"] * 120

@@ -11,7 +11,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS
-from tests.unit.exec.fake_leader import assignment, command, eventually, python
+from tests.unit.exec.fake_leader import assignment, command, eventually, kind_of, python
 from tiflow.exec.data.persist import AttemptKey
 from tiflow.exec.data.results import is_out_of_room
 from tiflow.exec.run.commands import StdoutResult
@@ -43,7 +43,7 @@ async def test_a_durable_result_waits_for_room_beyond_the_time_limit(
 
     subprocess.run(["mount", "-o", "remount,nr_inodes=100", small_disk], check=True)
     await leader.until(lambda: len(leader.ends()) == 3)
-    assert [leader.ends()[fence, 0].kind for fence in (1, 2)] == ["succeeded"] * 2
+    assert [kind_of(leader.ends()[fence, 0]) for fence in (1, 2)] == ["succeeded"] * 2
 
 
 def waits(log: str) -> bool:

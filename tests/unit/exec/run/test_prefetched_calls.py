@@ -10,12 +10,13 @@ from msgspec.structs import replace
 
 from tests.unit.exec.agent.support import leased, reports
 from tests.unit.exec.fake_leader import assignment as message_of
-from tests.unit.exec.fake_leader import eventually
+from tests.unit.exec.fake_leader import eventually, kind_of
 from tests.unit.exec.net.support import shorten
 from tiflow.exec.agent.actions import Assignment, DecodedTemplate, Kill, Run, Skip
-from tiflow.exec.ends import Cause, TaskEnd
+from tiflow.exec.ends import TaskEnd
 from tiflow.master.executors.templates import SentTemplates
 from tiflow.security.task_tokens_and_tickets import task_token
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Program, Python, TaskSpec
 
 WORK = Python("m:f", program=Program("v1"))
@@ -195,7 +196,7 @@ class Process:
             if self.ended == self.reached and not dies:
                 self.hit.add(last.assignment.fence)
             self.runs = []
-            self.do(self.agent.worker_died(0, last.number, 0, TaskEnd(Cause.FAILED, error="crash"), 0.0))
+            self.do(self.agent.worker_died(0, last.number, 0, TaskEnd(Cause.CRASHED, error="crash"), 0.0))
         elif self.ended > self.reached and (self.is_skipped or self.ended == len(self.runs)):
             self.runs = []
             self.do(self.agent.batch_ended(0, last.number, 0.0))
@@ -285,7 +286,7 @@ def send(leader, tasks):
 
 
 def outcomes(leader):
-    return [event.kind for _, event in sorted(leader.ends().items())]
+    return [kind_of(event) for _, event in sorted(leader.ends().items())]
 
 
 async def test_each_call_keeps_its_identity_and_outcome_around_a_cancel_and_a_crash(start, leader, send, tasks):

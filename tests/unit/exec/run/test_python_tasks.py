@@ -14,7 +14,7 @@ import pytest
 from msgspec import msgpack
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive, descendants
-from tests.unit.exec.fake_leader import command, eventually, python
+from tests.unit.exec.fake_leader import command, eventually, kind_of, python
 from tiflow.exec.worker.protocol import memory
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
@@ -81,7 +81,7 @@ async def test_an_error_that_a_retry_cannot_fix_is_final(start, leader, tasks, f
     await leader.until(lambda: leader.ends())
 
     (end,) = leader.ends().values()
-    assert end.kind == "failed"
+    assert kind_of(end) == "failed"
     assert end.final
     assert end.error.startswith(error)
 
@@ -104,7 +104,7 @@ async def test_a_crash_fails_only_the_task_that_crashed(start, leader, tasks):
 
     await leader.until(lambda: len(leader.ends()) == 501)
 
-    assert {k: e.error for k, e in leader.ends().items() if e.kind == "failed"} == {
+    assert {k: e.error for k, e in leader.ends().items() if kind_of(e) == "failed"} == {
         (2, 5): "worker was killed by SIGKILL",
         (3, 0): "worker ended with exit code 3",
     }
@@ -123,7 +123,9 @@ async def test_garbage_in_the_shared_memory_of_a_worker_fails_only_the_task_that
     leader.assign(python(2, "tasks:scribble", len(items), path=[tasks], items=msgpack.encode(items)))
     await leader.until(lambda: len(leader.ends()) == len(items))
 
-    assert {(key, end.kind) for key, end in leader.ends().items()} == {((2, i), "failed") for i in range(len(items))}
+    assert {(key, kind_of(end)) for key, end in leader.ends().items()} == {
+        ((2, i), "failed") for i in range(len(items))
+    }
     assert not any(end.exception for end in leader.ends().values()), "a task has not reached the memory"
     (tmp_path / "go").touch()
     await leader.until(lambda: (1, 0) in leader.ends())
@@ -238,7 +240,7 @@ async def test_a_worker_that_exits_right_after_a_task_does_not_lose_its_files(st
     leader.assign(python(3, "tasks:same", path=[tasks]))  # gets the slot when the last of these workers is gone
     await leader.until(lambda: len(leader.ends()) == 5)
 
-    assert {end.kind for end in leader.ends(1).values()} == {"succeeded"}
+    assert {kind_of(end) for end in leader.ends(1).values()} == {"succeeded"}
     kept = sorted(str(path.relative_to(executor.data_dir)) for path in executor.data_dir.glob("files/*/*/*"))
     assert kept == [f"files/{task}.1/a.csv" for task in ("1/0", "1/1", "1/2", "2/0")]
 
@@ -309,7 +311,7 @@ async def test_worker_processes_are_recycled_after_some_tasks_and_no_task_is_los
     leader.assign(python(1, "tasks:pid", 1_000, path=[tasks], recycle_after=50))
     await leader.until(lambda: len(leader.ends()) == 1_000)
 
-    assert {end.kind for end in leader.ends().values()} == {"succeeded"}
+    assert {kind_of(end) for end in leader.ends().values()} == {"succeeded"}
     assert max(Counter(leader.results(1).values()).values()) == 50
 
 
@@ -355,7 +357,7 @@ async def test_a_slow_start_of_a_worker_process_does_not_count_toward_the_timeou
         os.kill(pid, signal.SIGCONT)
     await leader.until(leader.ends)
 
-    assert leader.ends()[1, 0].kind == "succeeded"
+    assert kind_of(leader.ends()[1, 0]) == "succeeded"
 
 
 async def test_the_grandchild_process_of_a_task_keeps_its_open_files(start, leader, tasks, tmp_path):
@@ -465,7 +467,7 @@ async def test_exit_code_0_is_a_success_unless_the_task_was_stopped(start, leade
     await leader.until(lambda: len(leader.ends()) == 5)
 
     assert leader.results(1) == {0: None, 1: None}
-    assert leader.ends()[2, 0].kind == "canceled"
+    assert kind_of(leader.ends()[2, 0]) == "canceled"
 
 
 async def test_a_function_may_close_all_descriptors(start, leader, tasks, endings):

@@ -12,8 +12,9 @@ from tests.unit.exec.fake_leader import eventually, python
 from tiflow.python import code
 from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.spec.causes import Cause
 from tiflow.spec.limits import LimitSpec, LimitUse
-from tiflow.spec.model import EXECUTOR_FAULT, Packages, Program, TaskSpec
+from tiflow.spec.model import Packages, Program, TaskSpec
 
 # Each test starts an executor. In the first tier, tests/api covers the main paths on a shared cluster.
 pytestmark = pytest.mark.tier(2)
@@ -230,10 +231,10 @@ async def test_a_crash_beside_the_thread_of_an_earlier_call_is_not_charged(start
     await run("leave_own_thread")
     await run("crash_first")
 
-    assert leader.ends(2)[2, 0].exit_code == EXECUTOR_FAULT
-    assert leader.ends(3)[3, 1].exit_code == EXECUTOR_FAULT
+    assert leader.ends(2)[2, 0].cause == Cause.EXECUTOR_FAULT
+    assert leader.ends(3)[3, 1].cause == Cause.EXECUTOR_FAULT
     assert "exit code 4 (threads of earlier calls" in leader.ends(3)[3, 1].error
-    assert leader.ends(5)[5, 0].exit_code == 0
+    assert leader.ends(5)[5, 0].cause == Cause.CRASHED
 
 
 async def test_a_call_that_runs_again_after_such_a_crash_avoids_the_threads_of_earlier_calls(start, leader, run):

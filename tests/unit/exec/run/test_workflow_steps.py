@@ -3,7 +3,7 @@
 import pytest
 from msgspec import msgpack
 
-from tests.unit.exec.fake_leader import assignment
+from tests.unit.exec.fake_leader import assignment, kind_of
 from tiflow.spec.model import Python
 from tiflow.spec.steps import StepRequest
 
@@ -42,4 +42,4 @@ async def test_the_last_step_arrives_before_the_end_although_nothing_waits_for_i
     await leader.until(lambda: leader.ends() or (not end and 2 in told()))
     assert [request.finished[0].spec.number for request in requests() if not request.is_told] == [1]
     assert told()[-1] == 2
-    assert [event.kind for event in leader.ends().values()] == [end] * bool(end)
+    assert [kind_of(event) for event in leader.ends().values()] == [end] * bool(end)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.exec.fake_leader import command, python
+from tests.unit.exec.fake_leader import command, kind_of, python
 
 
 @pytest.mark.tier(2)
@@ -19,6 +19,6 @@ async def test_without_a_sandbox_a_task_that_kills_the_supervisor_fails_if_no_ot
     leader.assign(kills[kind])
     await leader.until(lambda: leader.late_events)
 
-    ends = {(event.start, event.kind): event.error for event in leader.late_events if event.kind != "started"}
+    ends = {(event.start, kind_of(event)): event.error for event in leader.late_events if kind_of(event) != "started"}
     failed = {(0, "failed"): "the supervisor of its executor was killed while only this task ran"}
     assert ends == failed | ({(1, "released"): ""} if kind == "python" else {})

@@ -19,14 +19,15 @@ from msgspec.structs import replace
 from tests.support.cluster import SLOWDOWN, descendants
 from tests.support.cluster import eventually as eventually_blocking
 from tests.unit.exec.conftest import Executor, alive, start_in_preforked_child
-from tests.unit.exec.fake_leader import assignment, command, eventually, python
+from tests.unit.exec.fake_leader import assignment, command, eventually, kind_of, python
 from tiflow.exec.linux import procs, recipes
 from tiflow.exec.linux.recipes import Recipe, instruction
 from tiflow.exec.supervisor import prefork
 from tiflow.exec.supervisor.isolation.entry import SandboxSpec
 from tiflow.exec.supervisor.prefork import PreforkPool
 from tiflow.exec.supervisor.protocol import StartCommand
-from tiflow.spec.model import NOT_STARTED, Command, Ulimits
+from tiflow.spec.causes import Cause
+from tiflow.spec.model import Command, Ulimits
 
 COMMAND = StartCommand("c1", SandboxSpec("/d/work/1"), ["true"], {}, "")
 
@@ -209,7 +210,11 @@ async def test_a_command_in_a_preforked_child_gets_the_same_as_a_forked_one(star
     await leader.until(lambda: all(map(leader.ends, (2, 3, 4))))
 
     assert (tmp_path / "ran").read_text() == "once\n"
-    assert [leader.ends()[fence, 0].exit_code for fence in (2, 3, 4)] == [0, NOT_STARTED, 0]
+    assert [leader.ends()[fence, 0].cause for fence in (2, 3, 4)] == [
+        Cause.SUCCEEDED,
+        Cause.NOT_STARTED,
+        Cause.SUCCEEDED,
+    ]
     assert leader.ends()[3, 0].error == "program '/no/such/program' not found on this executor"
 
 
@@ -228,7 +233,7 @@ async def test_commands_go_on_when_the_fork_server_or_its_preforked_children_han
         await eventually(lambda: not any(map(alive, pids)))
 
     await start_in_preforked_child(executor, leader, command(1, "sh", "-c", "true"))
-    await leader.until(lambda: any(end.kind == "succeeded" for end in leader.ends().values()))
+    await leader.until(lambda: any(kind_of(end) == "succeeded" for end in leader.ends().values()))
     fork_server, *waiting = prefork_pids(executor)
     os.kill(fork_server, signal.SIGSTOP)
     await kill(waiting)

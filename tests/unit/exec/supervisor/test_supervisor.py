@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.exec.fake_leader import eventually
+from tests.unit.exec.fake_leader import eventually, kind_of
 from tiflow.daemon import eventloop
 from tiflow.exec.linux import procs
 from tiflow.exec.reports import salvage
@@ -297,7 +297,7 @@ def test_the_end_of_a_command_is_kept_until_the_agent_has_read_it(isolator, orde
         (report,) = salvage.commands(fd) or [None]
         os.close(fd)
         if order == "none":
-            assert (report.fence, report.start, report.stop, report.kind) == (7, 5, 6, "failed")
+            assert (report.fence, report.start, report.stop, kind_of(report)) == (7, 5, 6, "failed")
             assert (report.error, report.exit_code) == ("exit code 3", 3)
             assert report.cpu_us > 0
         else:

@@ -5,7 +5,8 @@ from functools import partial
 import pytest
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
-from tests.unit.exec.fake_leader import eventually, python
+from tests.unit.exec.fake_leader import eventually, kind_of, python
+from tiflow.spec.causes import Cause
 
 CALLS = """
 import asyncio, contextlib, os, pathlib, stat, threading
@@ -86,8 +87,8 @@ async def test_a_thread_that_outlasts_the_grace_period_of_its_call_ends_the_proc
     leader.assign(call(3, "hangs", timeout_ms=TASK_TIMEOUT_MS, grace_ms=0, **SHARED))
     await leader.until(lambda: len(leader.ends()) == 3)
 
-    assert (leader.ends()[3, 0].kind, leader.ends()[3, 0].error) == ("failed", TIMED_OUT)
-    assert (leader.ends()[1, 0].kind, leader.ends()[1, 0].exit_code) == ("released", 0)
+    assert (kind_of(leader.ends()[3, 0]), leader.ends()[3, 0].error) == ("failed", TIMED_OUT)
+    assert leader.ends()[1, 0].cause == Cause.RELEASED
     assert not alive(leader.results(2)[0])
 
 

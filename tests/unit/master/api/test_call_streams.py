@@ -59,6 +59,7 @@ from tiflow.rpc.to_peers import Channels
 from tiflow.sched.state.calls import Call, Kind, Phase
 from tiflow.sched.state.state import Clock
 from tiflow.security.principal import Caller
+from tiflow.spec.causes import Cause
 from tiflow.spec.data.items import items_slice
 from tiflow.spec.model import Command, JobSpec, KeptResult, TaskSpec
 
@@ -364,12 +365,12 @@ def test_a_short_call_gets_its_result_before_the_commit_and_is_still_released(se
     (call,) = servers.do(servers.masters.running)
     own = SimpleNamespace(executor_uid=call.lease.seat.executor, incarnation=call.lease.seat.incarnation)
 
-    def report(session: Any = own, result: object = b"\x14", kind: str = "succeeded") -> bool:
-        event = pb.TaskEvent(fence=fence, start=1, stop=2, kind=kind, results=msgpack.encode([result]))
+    def report(session: Any = own, result: object = b"\x14", cause: Cause = Cause.SUCCEEDED) -> bool:
+        event = pb.TaskEvent(fence=fence, start=1, stop=2, cause=cause, results=msgpack.encode([result]))
         return servers.do(lambda: awaited[fence](session, event))
 
     assert not report(SimpleNamespace(executor_uid="another", incarnation=own.incarnation))
-    assert not report(kind="failed")
+    assert not report(cause=Cause.RAISED)
     assert not report(result=KeptResult(1_000, "digest"))
     assert report()
     assert future.result(LONG_S) == 20

@@ -29,7 +29,8 @@ from tiflow.sched.state.calls import Code, Phase
 from tiflow.sched.state.cluster import History
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
-from tiflow.spec.model import NOT_STARTED, TIMED_OUT, Command, JobSpec, RetryPolicy, ScheduledTime, TaskSpec
+from tiflow.spec.causes import Cause
+from tiflow.spec.model import Command, JobSpec, RetryPolicy, ScheduledTime, TaskSpec
 
 
 @pytest.fixture
@@ -68,13 +69,13 @@ async def test_a_committed_start_is_answered_before_the_next_entry_is_made(stage
 async def test_a_call_costs_the_leader_the_same_beside_many_busy_slots():
     async def cost_beside(busy: int) -> Counter[str]:
         stage, costs = await Stage().begin(busy + 1), []
-        await stage.report(*(stage.event(index, "started") for index in range(busy)), stage.event(busy))
+        await stage.report(*(stage.event(index, Cause.STARTED) for index in range(busy)), stage.event(busy))
         for number in range(6):
             with counted_calls() as calls:
                 await stage.start(job_id := f"k{number}")
                 await stage.until(lambda: stage.assignments(job_id))
-                await stage.report(stage.event(0, "started", job_id))
-                await stage.report(stage.event(0, "succeeded", job_id))
+                await stage.report(stage.event(0, Cause.STARTED, job_id))
+                await stage.report(stage.event(0, Cause.SUCCEEDED, job_id))
             costs.append(calls)
         await stage.end()
         return min(costs, key=Counter.total)
@@ -149,7 +150,7 @@ async def test_executors_learn_of_cancellations_drains_and_ends(stage: Stage):
     ]
 
     await stage.proposer.propose(cancel_and_pause.cancel, "j")
-    await stage.report(stage.event(0, "canceled"), stage.event(1, "canceled"))
+    await stage.report(stage.event(0, Cause.CANCELED), stage.event(1, Cause.CANCELED))
     await stage.until(lambda: list(stage.received[-1].ended.job_uids) == [stage.job.uid])
 
 
@@ -176,10 +177,10 @@ async def test_a_task_spec_is_encoded_once_and_again_when_it_differs(stage: Stag
 
 @pytest.mark.usefixtures("merging")
 async def test_an_executor_with_a_full_window_is_acknowledged_at_once(stage: Stage):
-    stage.send(1, stage.event(0, "started"), may_wait=True)
+    stage.send(1, stage.event(0, Cause.STARTED), may_wait=True)
     await stage.until(lambda: stage.session.send_queue)
 
-    stage.send(2, stage.event(1, "started"))
+    stage.send(2, stage.event(1, Cause.STARTED))
 
     await stage.until(lambda: [one.events_ack.seq for one in stage.received[-2:]] == [1, 2])
 
@@ -225,28 +226,30 @@ async def test_a_lease_from_before_a_restore_is_replaced_unless_it_is_running(st
 @pytest.mark.parametrize(
     ("retry_on", "fields", "code", "is_retried"),
     [
-        ((), {"exit_code": 3}, Code.RAISED, True),
-        ((), {"exit_code": 3, "final": True}, Code.RAISED, False),
-        ((3,), {"exit_code": 3}, Code.RAISED, True),
-        ((4,), {"exit_code": 3}, Code.RAISED, False),
-        ((4,), {"exit_code": -9}, Code.CRASHED, False),
-        ((4,), {"exit_code": TIMED_OUT}, Code.TIMED_OUT, False),
-        ((4,), {"exit_code": NOT_STARTED}, Code.NOT_STARTED, True),
+        ((), {"cause": Cause.RAISED, "exit_code": 3}, Code.RAISED, True),
+        ((), {"cause": Cause.RAISED, "exit_code": 3, "final": True}, Code.RAISED, False),
+        ((3,), {"cause": Cause.RAISED, "exit_code": 3}, Code.RAISED, True),
+        ((4,), {"cause": Cause.RAISED, "exit_code": 3}, Code.RAISED, False),
+        ((4,), {"cause": Cause.CRASHED, "exit_code": -9}, Code.CRASHED, False),
+        ((4,), {"cause": Cause.TIMED_OUT, "exit_code": 4}, Code.TIMED_OUT, False),
+        ((4,), {"cause": Cause.NOT_STARTED}, Code.NOT_STARTED, True),
     ],
 )
 async def test_a_failure_is_retried_as_its_policy_says(stage: Stage, retry_on, fields: Any, code, is_retried):
     job = await stage.start("k", retry=RetryPolicy(2, 100.0, retry_on=retry_on))
     await stage.report(stage.event(0))
 
-    await stage.report(stage.event(0, "failed", "k", **fields))
+    await stage.report(stage.event(0, job_id="k", **fields))
 
     job = stage.state.calls[job.uid]
     assert (job.attempts[-1].code, job.outcome is None) == (code, is_retried)
 
 
-@pytest.mark.parametrize(("run_us", "attempt"), [(0, 1), (500, 2)])
-async def test_a_task_that_is_released_after_it_has_begun_gets_a_new_attempt(stage: Stage, run_us: int, attempt: int):
-    await stage.report(stage.event(0, "released", run_us=run_us))
+@pytest.mark.parametrize(("cause", "attempt"), [(Cause.GIVEN_BACK, 1), (Cause.RELEASED, 2)])
+async def test_a_task_that_is_released_after_it_has_begun_gets_a_new_attempt(
+    stage: Stage, cause: Cause, attempt: int
+):
+    await stage.report(stage.event(0, cause))
 
     assert stage.assignments()[-1].attempt == attempt
 
@@ -255,7 +258,7 @@ async def test_events_about_other_tasks_are_ignored_and_unreadable_results_fail_
     beyond, backwards, unknown = stage.event(0), stage.event(0), stage.event(0)
     beyond.stop, backwards.start, unknown.fence = (1 << 32) - 1, 1, 5
 
-    await stage.report(beyond, backwards, unknown, stage.event(0, "exploded"))
+    await stage.report(beyond, backwards, unknown, stage.event(0, 99))
     assert len(stage.state.index.fences) == 2
 
     await stage.report(stage.event(0, results=msgpack.encode([b"", b""])), stage.event(1, results=b"\x91\xc1"))
@@ -296,7 +299,7 @@ async def test_reports_wait_for_a_full_disk_while_the_lease_is_renewed(stage: St
 async def test_the_leader_stops_reading_events_that_it_cannot_log(stage: Stage):
     stage.raft.open.clear()
     for seq in range(100):
-        stage.send(seq, stage.event(0, "started"))
+        stage.send(seq, stage.event(0, Cause.STARTED))
 
     await asyncio.sleep(0.05)
     assert stage.sent.qsize() >= 100 - BATCHES_PENDING_MAX - 2

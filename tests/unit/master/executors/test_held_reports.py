@@ -21,6 +21,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.state.calls import Call, Phase
 from tiflow.sched.state.parts import Input
+from tiflow.spec.causes import Cause
 from tiflow.spec.limits import LimitSpec, LimitUse
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 
@@ -53,9 +54,9 @@ async def settle(stage: Stage) -> None:
         await asyncio.sleep(0)
 
 
-async def report(stage: Stage, job_id: str, kind: str = "succeeded", *, may_wait: bool = True) -> int:
+async def report(stage: Stage, job_id: str, cause: Cause = Cause.SUCCEEDED, *, may_wait: bool = True) -> int:
     seq = next(_numbers)
-    batch = pb.Events(seq=seq, events=[stage.event(0, kind, job_id)], may_wait=may_wait)
+    batch = pb.Events(seq=seq, events=[stage.event(0, cause, job_id)], may_wait=may_wait)
     stage.sent.put_nowait(pb.ExecutorMessage(events=batch))
     await settle(stage)
     return seq
@@ -68,7 +69,7 @@ def has_ended(stage: Stage, job: Call) -> bool:
 async def test_reports_share_the_entry_of_the_next_start_and_are_acknowledged_after_it(stage: Stage):
     job = await start(stage, "first")
     entries = len(stage.raft.entries)
-    batches = [await report(stage, "first", "started"), await report(stage, "first")]
+    batches = [await report(stage, "first", Cause.STARTED), await report(stage, "first")]
     stage.session.flush()
     await settle(stage)
     assert len(stage.raft.entries) == entries
@@ -108,12 +109,12 @@ async def test_the_report_of_a_job_with_consequences_is_not_held(stage: Stage, f
     assert has_ended(stage, job)
 
 
-@pytest.mark.parametrize(("kind", "may_wait"), [("failed", True), ("succeeded", False)])
-async def test_a_failure_or_a_full_window_commits_the_earlier_reports_too(stage: Stage, kind: str, may_wait: bool):
+@pytest.mark.parametrize(("cause", "may_wait"), [(Cause.CRASHED, True), (Cause.SUCCEEDED, False)])
+async def test_a_failure_or_a_full_window_commits_the_earlier_reports_too(stage: Stage, cause: Cause, may_wait: bool):
     first, second = await start(stage, "first"), await start(stage, "second")
     await report(stage, "first")
 
-    await report(stage, "second", kind, may_wait=may_wait)
+    await report(stage, "second", cause, may_wait=may_wait)
 
     assert has_ended(stage, first)
     assert has_ended(stage, second)

@@ -10,6 +10,7 @@ from tiflow.master.translation.outcomes import decode_result
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.state.calls import Code
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import AMOUNT_MAX, ERROR_CHARS_MAX, Command, JobSpec, TaskSpec, decode_results
 
 
@@ -21,7 +22,7 @@ def test_large_values_of_an_event_are_truncated():
     event = pb.TaskEvent(
         fence=cluster[uid].lease.fence,
         stop=1,
-        kind="failed",
+        cause=Cause.RAISED,
         exit_code=1,
         error="x" * 9_000,
         cpu_us=most,
@@ -50,7 +51,7 @@ def test_large_values_of_an_event_are_truncated():
     ],
 )
 def test_tasks_with_unreadable_results_have_failed(results, error):
-    received = pb.TaskEvent(fence=1, start=4, stop=6, kind="succeeded", results=results)
+    received = pb.TaskEvent(fence=1, start=4, stop=6, cause=Cause.SUCCEEDED, results=results)
 
     outcome = _success(received, 2)
 

@@ -12,7 +12,7 @@ from tiflow.exec.agent.deadlines import Deadlines
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.slots import Slots
-from tiflow.exec.ends import Cause
+from tiflow.spec.causes import Cause
 
 #: A backlog should last 0.1 s. After STALE_S, the backlog is released if it holds more than LARGE_BACKLOG tasks per
 #: slot, or if it would take more than another STALE_S.

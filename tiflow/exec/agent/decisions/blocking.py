@@ -17,7 +17,7 @@ from tiflow.exec.agent.decisions.backlog import Backlog
 from tiflow.exec.agent.decisions.prefetch import Prefetch
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.slots import Slots
-from tiflow.exec.ends import Cause
+from tiflow.spec.causes import Cause
 
 
 class Blocking:

@@ -21,7 +21,7 @@ from tiflow.exec.agent.lanes import LaneKey
 from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.slots import Slots
-from tiflow.exec.ends import Cause
+from tiflow.spec.causes import Cause
 from tiflow.spec.model import Command
 
 _is_stopping = attrgetter("is_stopping")

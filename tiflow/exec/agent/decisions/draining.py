@@ -9,7 +9,7 @@ So a draining executor still accepts that work. The leader sends it only if no o
 from tiflow.exec.agent.actions import Action, Assignment, Skip
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.slots import Slots
-from tiflow.exec.ends import Cause
+from tiflow.spec.causes import Cause
 
 
 class Intake:

@@ -18,7 +18,8 @@ from tiflow.exec.agent.decisions.yielding import Yielding
 from tiflow.exec.agent.lease_expiry import outcome_of_stop
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.slots import Slots
-from tiflow.exec.ends import STOPS, Cause, TaskEnd
+from tiflow.exec.ends import STOPS, TaskEnd
+from tiflow.spec.causes import Cause
 from tiflow.spec.failures import cut
 
 #: How many worker processes of a lease may die in a row while no task runs. The next task then fails, because a
@@ -91,7 +92,7 @@ class Outcomes:
         elif end.cause is Cause.LEFT:
             end = end.overruled(Cause.RELEASED)
         else:  # the signal did not come from the agent
-            end = end.overruled(Cause.FAILED, "stopped")
+            end = end.overruled(Cause.CRASHED, "stopped")
         self._reporting.ended(batch, replace(end, has_begun=True))
         batch.advance(1, end.run_us, now)
 
@@ -145,7 +146,9 @@ class Outcomes:
         is_stopped = batch.next >= batch.stopped_from
         if batch.reason and (is_stopped or end.cause is not Cause.SUCCEEDED):
             cause, error = _outcome_of_stopped(batch)
-            end = replace(end, cause=cause, own_cause=end.cause, error=error, results=())
+            if cause is Cause.RELEASED and end.cause is Cause.NOT_STARTED:
+                cause = Cause.NOT_LOADED
+            end = replace(end, cause=cause, error=error, results=())
         if end.error and last_line:
             end = replace(end, error=cut(f"{end.error}: {last_line}"))
 

@@ -12,7 +12,8 @@ from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.report_queue import ReportQueue
-from tiflow.exec.ends import KINDS, Cause, TaskEnd
+from tiflow.exec.ends import KINDS, TaskEnd
+from tiflow.spec.causes import Cause
 from tiflow.spec.failures import CLEARING_STOPS
 from tiflow.spec.model import Result
 
@@ -43,8 +44,6 @@ class Reporting:
     def raised(self, batch: SlotBatch, end: TaskEnd) -> list[Action]:
         """Report a task that has raised an exception. The exception is as durable as its result would have been."""
         lease = batch.lease
-        if end.cause is Cause.SNOOZED and batch.timeout is not None:
-            end = replace(end, cause=Cause.FAILED, own_cause=end.cause)
         is_wanted = not lease.ending or (lease.ending != "forgotten" and lease.stop_reason in CLEARING_STOPS)
         if is_only_here(end.exception) and lease.assignment.spec.has_durable_result and is_wanted:
             self._record(batch, 1, end)
@@ -55,7 +54,7 @@ class Reporting:
 
     def ended(self, batch: SlotBatch, end: TaskEnd) -> None:
         """Report a task that has run, and has nothing to replicate."""
-        if batch.timeout is not None and KINDS[end.cause] == "failed":
+        if batch.timeout is not None and KINDS[end.cause] in ("failed", "snoozed"):
             cause = Cause.HUNG if end.cause is Cause.HUNG else Cause.TIMED_OUT
             end = replace(end, cause=cause, step=batch.timeout.step)
         self._record(batch, 1, end)
@@ -70,7 +69,8 @@ class Reporting:
             return
         end, lease.replicating = lease.replicating, None
         if end.cause is not Cause.SUCCEEDED:
-            end = replace(end, exception=result)
+            is_lost = result is None and end.cause is Cause.RAISED
+            end = replace(end, cause=Cause.CRASHED if is_lost else end.cause, exception=result)
         elif result is not None:
             end = replace(end, results=[result])
         elif not error:
@@ -78,7 +78,7 @@ class Reporting:
         elif lease.assignment.spec.at_most_once:  # the task has succeeded, so `retries` must not apply
             end = end.overruled(Cause.EXECUTOR_FAULT, error)
         else:
-            end = end.overruled(Cause.FAILED, error)
+            end = end.overruled(Cause.CRASHED, error)
         index = lease.assignment.start
         self._queue.ended(fence, index, index + 1, end)
         self._leases.drop_if_done(fence)
@@ -86,8 +86,7 @@ class Reporting:
     def _report(self, batch: SlotBatch, start: int, stop: int, end: TaskEnd) -> None:
         lease = batch.lease
         if KINDS[end.cause] in ("failed", "canceled"):
-            log_ends = self.probes.read_log_end(lease.assignment, start)
-            end = replace(end, cause=lease.refine(end.cause), log_ends=log_ends)
+            end = replace(end, log_ends=self.probes.read_log_end(lease.assignment, start))
         if lease.ending != "forgotten":
             self._queue.ended(lease.fence, start, stop, end)
 

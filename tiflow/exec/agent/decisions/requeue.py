@@ -9,7 +9,7 @@ from tiflow.exec.agent.decisions.draining import Intake
 from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.gangs import GangReservations
 from tiflow.exec.agent.leases import Leases
-from tiflow.exec.ends import Cause
+from tiflow.spec.causes import Cause
 
 
 class Requeue:

@@ -11,7 +11,8 @@ from tiflow.exec.agent.decisions.reporting import Reporting
 from tiflow.exec.agent.decisions.requeue import Requeue
 from tiflow.exec.agent.leases import Leases
 from tiflow.exec.agent.slots import Slots
-from tiflow.exec.ends import STOPS, Cause, TaskEnd
+from tiflow.exec.ends import STOPS, TaskEnd
+from tiflow.spec.causes import Cause
 
 
 class SharedOutcomes:
@@ -54,7 +55,7 @@ class SharedOutcomes:
                 repeated.append((call, batch_size))
                 continue
             run_us = int((now - call.since) * 1e6)
-            end = call.failure or TaskEnd(Cause.FAILED, run_us, is_unloaded=not death.has_loaded)
+            end = call.failure or TaskEnd(Cause.CRASHED, run_us, is_unloaded=not death.has_loaded)
             actions += self._end(process, call, end, process.verdict_after(death, call, end))
         for call, batch_size in reversed(repeated):
             self._put_back(process, call, batch_size)
@@ -72,7 +73,8 @@ class SharedOutcomes:
         elif end.cause is Cause.SUCCEEDED:
             actions = self._reporting.succeeded(batch, end)
         elif end.cause in STOPS:  # the worker has announced this end as a failure
-            actions = self._reporting.raised(batch, replace(end, cause=Cause.FAILED))
+            cause = Cause.CRASHED if end.exception is None else Cause.RAISED
+            actions = self._reporting.raised(batch, replace(end, cause=cause))
         else:
             actions = self._reporting.raised(batch, end)
         self._leases.drop_if_done(batch.lease.fence)

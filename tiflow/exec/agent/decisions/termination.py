@@ -18,7 +18,7 @@ from tiflow.exec.agent.leases import Lease, Leases
 from tiflow.exec.agent.local_steps import STEP_GRACE_S
 from tiflow.exec.agent.probes import Probes
 from tiflow.exec.agent.slots import Slots
-from tiflow.exec.ends import Cause
+from tiflow.spec.causes import Cause
 
 
 class Termination:

@@ -116,6 +116,8 @@ def end_step(state: State, step: Step, outcome: Outcome) -> None:
     """Give an open step its outcome, and wake what waits for the step."""
     newest = newest_step(state, step.uid)
     assert newest is not None
+    if outcome.exit_code:  # converted here and not for a replay, which must see what earlier replays have seen
+        outcome = replace(outcome, exit_code=outcome.real_exit_code)
     step = replace(step, outcome=outcome, ended_at_ms=state.clock.wall_ms, newest_at_end=newest.number)
     put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))
     _delete_input(state, step.uid, step.number)
