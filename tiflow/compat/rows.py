@@ -6,7 +6,7 @@ from typing import Any, TypeAlias
 from msgspec import Raw, msgpack
 
 #: By table, the paths of the removed fields, all of which 0.1 has written. A list on the way stands for each element.
-REMOVED = {"apps": [("resumed_at_ms",)], "cluster": [("histories", "named_at_ms")]}
+REMOVED: dict[str, list[tuple[str, ...]]] = {"apps": [("resumed_at_ms",)], "cluster": [("histories", "named_at_ms")]}
 
 _Patch: TypeAlias = tuple[Any, int, dict[str, Any]]
 _decode: Callable[[Raw], Any] = msgpack.Decoder(tuple[list[Any], list[_Patch], Raw]).decode

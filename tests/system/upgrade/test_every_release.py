@@ -331,7 +331,7 @@ def test_the_data_of_a_release_opens_whole(
 def test_a_workflow_that_has_continued_under_every_release_is_replayed(
     release: Callable[[str], Path], new_site: Callable[..., Site]
 ):
-    """If a release has renamed a class, then it has recorded another digest than its predecessor for the same value."""
+    """A release that renamed a class has recorded another digest than its predecessor for the same value."""
     site = new_site(release(OLDEST), masters=1, executors=1, slots=2)
     site.start()
     site.python("store.py", "next_round", "0")

@@ -68,7 +68,7 @@ def is_mirrored() -> bool:
 
 
 def deploy_facts(kind: str) -> str:
-    """A "private" version avoids forks, whose server would import the middleware anyway. A "forked" one wants them."""
+    """A "private" version avoids forks, whose server would import the middleware anyway. A "forked" one forks."""
     if kind == "private":
         settings = "env = { PYTHONOPTIMIZE = '1' }\n" + ("fork = false" if RELEASE >= (0, 2) else "")
     elif RELEASE >= (0, 3):
