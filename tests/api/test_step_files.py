@@ -8,7 +8,7 @@ import tiflow
 from tests.support.cluster import SLOWDOWN, Cluster
 from tiflow.client.starting import workflows
 from tiflow.errors import InvalidArgument
-from tiflow.spec.model import RULES_0_1
+from tiflow.spec.model import FIRST_RULES
 
 LONG_S = 60 * SLOWDOWN
 
@@ -54,7 +54,7 @@ def test_a_run_of_the_first_release_keeps_its_rules(cluster: Cluster, monkeypatc
     def with_literal_key():
         return tiflow.task(lambda report: report, unique="report").start("x").id
 
-    monkeypatch.setattr(workflows, "_rules_for", lambda upload: RULES_0_1)
+    monkeypatch.setattr(workflows, "CURRENT_RULES", FIRST_RULES)
     with tiflow.connect(cluster.master_addrs):
         assert nightly.start().result(LONG_S) == ["ran", "ran", "ran", 0]
         assert with_literal_key.start().result(LONG_S)

@@ -16,7 +16,6 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.work.durable import replay
 from tiflow.client.jobs.step_values import whole_value
 from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.rpc.api.workflows import ListSteps
 from tiflow.testing import EagerClient, eager
 from tiflow.testing import replay as check_replay
 
@@ -161,19 +160,19 @@ def test_a_replay_that_differs_offers_the_remedy_that_fits(client: tiflow.Client
 
 
 CHAT = """
-import os
+import contextlib
+from unittest import mock
 
 @tiflow.task
 def ask_model(history, instructions, temperature):
     return instructions
 
 @tiflow.workflow
-def chat(is_beside_0_3):
-    if is_beside_0_3:
-        os.environ["TIFLOW_CLUSTER_FORMAT"] = "3"
-    first = ask_model(["hi"], "Be brief.", 0.2)
-    if is_beside_0_3:
-        os.environ["TIFLOW_CLUSTER_FORMAT"] = "4"
+def chat(has_one_digest):
+    # as in the stored steps of earlier releases
+    one_digest = mock.patch("tiflow.replay.arguments.StepArguments.short_digests", return_value=b"")
+    with one_digest if has_one_digest else contextlib.nullcontext():
+        first = ask_model(["hi"], "Be brief.", 0.2)
     tiflow.signal("message").result()
     return first, ask_model(["hi"], "Be brief.", 0.2)
 """
@@ -184,10 +183,8 @@ def test_an_edited_prompt_is_named_and_can_be_marked_afterwards(
     client: tiflow.Client, cluster: Cluster, tmp_path: Path
 ):
     client.apps.deploy(write_app(tmp_path, CHAT))
-    new, old = (client.function("shop/chat").start(is_beside_0_3) for is_beside_0_3 in (False, True))
+    new, old = (client.function("shop/chat").start(has_one_digest) for has_one_digest in (False, True))
     eventually(lambda: all("signal" in "".join(job.info().waiting) and not job.info().running for job in (new, old)))
-    (step, _) = client.services.masters.call(ListSteps(new.id)).steps
-    assert not step.spec.argument_digests, "a client of 0.3 would refuse this field"
 
     client.apps.deploy(write_app(tmp_path, CHAT.replace("Be brief.", "Be polite.")))
     with pytest.raises(FailedPrecondition, match=r"another value of `instructions` .*tiflow.unchecked"):

@@ -72,6 +72,7 @@ UNSEEN = re.compile(
     r"\w+\.waiter|CallingTask\.\w+"  # `authorization.with_allowed_waiter`
     r"|KeepBlobs\.result|ResultFile\.job_uid"  # `BlobService._adopt`
     r"|CheckedRun\.u?id"  # `_compared_steps` in `master/leader/steps.py`
+    r"|TaskSpec\.app"  # executors keep the directories of each project apart; see `test_sandbox.py`
     r"|ReadKeptLog\.request"  # `ReadRelay.read_kept_log`
 )
 #: The records within requests have hundreds of options, so only fields with these names count there.

@@ -50,5 +50,4 @@ def share_with_tasks(top: Path) -> None:
 
 def check_labels(labels: Mapping[str, str]) -> None:
     """Fail unless the labels of an executor show the sandbox of production."""
-    is_of_0_3 = labels["sandbox"].startswith("user-")
-    assert is_of_0_3 or (labels["sandbox"], labels["sandbox.users"]) == ("on", "per-project"), labels
+    assert (labels["sandbox"], labels["sandbox.users"]) == ("on", "per-project"), labels

@@ -4,7 +4,7 @@ The data of every release must open in every later release, so nothing here is e
 
     rows.py           the rows of the log and of snapshots that have removed fields
     versions.py       the payloads of deployed versions and of their tasks, in rows, the archive and MySQL
-    ends.py           the ends of tasks, in rows and in an executor's spool
+    ends.py           the ends of tasks, in an executor's spool and in the archive
     pickled_names.py  the names of classes and functions in pickles and in stored jobs
     releases.py       the format of each release, by which older executors are refused
     wire.py           the messages of the previous release, during a rolling upgrade

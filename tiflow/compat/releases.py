@@ -1,6 +1,6 @@
 """The formats of the earlier releases."""
 
-#: by the beginning of a release's version. When `FORMAT` is raised, add the releases that have had the old one
+#: by the beginning of a release's version
 FORMATS = {"0.1.": 1, "0.2.": 2, "0.3.": 3, "0.4.": 4}
 
 

@@ -1,4 +1,4 @@
-"""Reads the rows of the log, of snapshots and of the archive that have fields which no longer exist."""
+"""Reads the rows of the log and of snapshots that have fields which no longer exist."""
 
 from collections.abc import Callable
 from typing import Any, TypeAlias

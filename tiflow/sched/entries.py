@@ -5,8 +5,9 @@ from itertools import islice
 from struct import Struct
 from typing import Any
 
-from msgspec import MsgspecError, Raw, msgpack
+from msgspec import MsgspecError, Raw, ValidationError, msgpack
 
+from tiflow.compat.rows import read_changes
 from tiflow.sched.state import cluster
 from tiflow.sched.state.interning import share_values
 from tiflow.sched.state.state import Clock, State
@@ -81,7 +82,11 @@ def changes_of(state: State, entry: Entry) -> dict[str, list[Change]]:
     changes: dict[str, list[Change]] = {}
     try:
         for name, data in entry.tables:
-            changes.setdefault(name, []).extend(state.tables[name].decode(data))
+            try:
+                decoded = state.tables[name].decode(data)
+            except ValidationError:
+                decoded = state.tables[name].decode(read_changes(name, data))
+            changes.setdefault(name, []).extend(decoded)
     except (MsgspecError, KeyError) as error:
         raise UnreadableEntry(f"this log is damaged or needs a newer tiflow: {error!r}") from error
     for _, _, row in changes.get("cluster", ()):

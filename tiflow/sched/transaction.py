@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tiflow.errors import Internal, Rejected, ResourceExhausted, TiflowError, Unavailable
 from tiflow.sched import entries
 from tiflow.sched.state import cluster
-from tiflow.sched.state.state import Clock, State
+from tiflow.sched.state.state import NEW_CLUSTER, Clock, State
 from tiflow.sched.state.table import BrokenIndex
 
 ACTION_BYTES_MAX = 7 << 20  #: an action of this size still fits into an entry if it is the first request
@@ -46,7 +46,7 @@ class Transaction:
         self.previous_clock = state.clock
         self._previous_uid = state.next_uid
         self._checks_each_action = checks_each_action
-        self._format = state.cluster_row.format
+        self._format = state.cluster.get(0, NEW_CLUSTER).format
         self._checked_bytes = _OVERHEAD_BYTES
         state.set_clock(clock)
 
@@ -89,10 +89,9 @@ class Transaction:
             UnfitForLog: The masters could not read a row, or the entry is too large. The state is restored too.
         """
         state = self.state
-        if state.cluster_row.format < cluster.FORMAT_MIN:  # the data has skipped a release
-            state.cluster.put(replace(state.cluster_row, format=cluster.FORMAT_MIN))
-        elif not state.cluster:
-            state.cluster.put(state.cluster_row)
+        if not state.revision or self._format < cluster.FORMAT_MIN:  # new data, or data that has skipped a release
+            row = state.cluster_row
+            state.cluster.put(replace(row, format=max(row.format, cluster.FORMAT_MIN)))
         changes = state.changes()
         try:
             return entries.encode_entry(state, changes)

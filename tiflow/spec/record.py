@@ -29,7 +29,7 @@ from tiflow.errors import FailedPrecondition, InvalidArgument
 
 #: Levels of records in a row. Encoding, decoding and comparing all recurse, so without a limit the leader could
 #: accept a row that no master can read back from a snapshot.
-DEPTH_MAX = 52
+DEPTH_MAX = 32
 
 #: short keys for the fields that are written most often; other fields are written with their names
 _KEYS = {

@@ -200,7 +200,13 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
     health: Health = Health("ok", "healthy")  #: the verdict that follows from `alerts`
 
     # see `digests._record_values`
-    __added_fields__ = ("waiting_workflows", "destination_errors", "projects_sharing_user", "snoozed_jobs")
+    __added_fields__ = (
+        "waiting_workflows",
+        "destination_errors",
+        "projects_sharing_user",
+        "snoozed_jobs",
+        "old_executors",
+    )
 
 
 class Diagnosis(Struct, frozen=True):

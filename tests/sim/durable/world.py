@@ -65,7 +65,7 @@ class Session:
 
     def __init__(self, name: str) -> None:
         self.name = self.executor_uid = name
-        self.closed = self.draining = self.is_of_0_3 = False
+        self.closed = self.draining = False
         self.requests: deque[pb.StepCall] = deque()
         self.replies: deque[pb.StepAnswer] = deque()
 

@@ -176,7 +176,14 @@ PLANTS = {
         changes=CROWDED,
     ),
     "move-reorders-calls": Plant(
-        (Edit(upgrading, "upgrade", "elif older_processes(state):", "elif True:"),),
+        (
+            Edit(
+                upgrading,
+                "upgrade",
+                "state.workflows.put(progress)",
+                "workflow_retries.begin_rewind(state, job.uid, move.rewind)",
+            ),
+        ),
         changes=MOVES | {"failure_rate": 0.03},
     ),
     "move-ends-a-snooze": Plant(

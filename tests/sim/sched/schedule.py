@@ -33,7 +33,7 @@ from tiflow.sched.actions.schedules import definitions
 from tiflow.sched.plan import planner
 from tiflow.sched.state import sorted_set
 from tiflow.sched.state.calls import Phase
-from tiflow.sched.state.cluster import Project
+from tiflow.sched.state.cluster import FORMAT, Project
 from tiflow.spec.model import DAY_MS
 
 STEP_MS = 10
@@ -169,6 +169,7 @@ def _forget_work(world, masters):
     world.advance(definitions.DELETED_KEPT_MS + DAY_MS)
     require(masters.leader.idle_ms(masters.clock) is None, "the leader", "never becomes idle")
     masters.oracle.check_history()
+    require(masters.state.cluster_row.format == FORMAT, "the cluster", "has an older format")
     liveness.check_nothing_is_left(masters.state, masters.leader.planner)
     for master in masters.members:
         masters.catch_up(master)

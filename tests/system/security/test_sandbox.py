@@ -34,8 +34,8 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import ExecutorStub
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import MASTER
-from tiflow.spec.deployed.apps import APP_VARIABLE, MODULES_VARIABLE, SHARING_VARIABLE
-from tiflow.spec.model import Command, Program, Python, Ulimits
+from tiflow.spec.deployed.apps import APP_VARIABLE
+from tiflow.spec.model import AppSpec, Command, Program, Python, Ulimits
 
 pytestmark = pytest.mark.skipif(not syscalls.capabilities() >> syscalls.CAP_SYS_ADMIN & 1, reason="needs root")
 
@@ -286,8 +286,9 @@ async def look_around(site: Site, fence: int, function: str = "look", paths: Any
     """Call a function of APP. `names` replace the project, the app or the version."""
     project, app, version = ({"project": "p", "app": "shop", "version": "v1"} | names).values()
     work = Python(f"app:{function}", (str(site.submit),), program=Program(version), fork="auto")
-    env = {APP_VARIABLE: app, SHARING_VARIABLE: app, MODULES_VARIABLE: "app", "LOCK": site.top.name}
-    call = assignment(fence, work, 0, 1, env=env, project=project, items=msgpack.encode([list(map(str, paths))]))
+    env = {APP_VARIABLE: app, "LOCK": site.top.name}
+    items, shared = msgpack.encode([list(map(str, paths))]), AppSpec(modules=("app",), shared_as=app)
+    call = assignment(fence, work, 0, 1, env=env, app=shared, project=project, items=items)
     if function == "hold":
         site.leader.assign(call)
         return await eventually(lambda: site.sleeper(603), WAIT_S)

@@ -196,16 +196,13 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[labels]\n'a b' = 'c'", {}, ["labels: the label name"]),
         ("drain-timeout = '400d'", {}, ['drain-timeout = "400d"', "must be"]),
         ("log-size-max = '1B'", {}, ['log-size-max = "1B"', "must be"]),
-        ("[worker]\ngrowth-max = '1XB'", {}, ['worker.growth-max = "1XB"', "is not a size"]),
+        ("[worker]\ngrowth-max = '1GiB'", {}, ["unknown key worker", "growth-max"]),
         ("[retention]\nlogs-size = '1KiB'", {}, ['retention.logs-size = "1KiB"', "must be between 1MiB and"]),
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),
         ("[env]\n'A=B' = 'c'", {}, ['env: "A=B"', "cannot be an environment variable"]),
         ("", {"name": "a:b"}, ['--name = "a:b"', "letters, digits"]),
-        ("[sandbox]\nlevel = 'none'", {}, ['sandbox.level = "none"', '"on" or "off"']),
-        ("[sandbox]\nlevel = 'strict'\nuser = 'x'", {}, ['sandbox.level = "strict"', 'removed, so write "on"']),
-        ("", {"sandbox": "user"}, ['--sandbox = "user"', "removed", "sandbox.user"]),
-        ("[sandbox]\ntask-uids = '70000-99999'", {}, ["sandbox.task-uids", "removed, so delete it"]),
-        ("[sandbox]\nnetwork = 'none'", {}, ['sandbox.network = "none"', "firewall"]),
+        ("[sandbox]\nlevel = 'none'", {}, ['sandbox.level = "none"', "one of on, off"]),
+        ("", {"sandbox": "user"}, ['--sandbox = "user"', "one of on, off"]),
         ("[sandbox]\nhide = ['/etc/app']", {}, ['sandbox.hide = "/etc/app"', "its permissions"]),
         ("[sandbox]\nusers = { shop = 'x' }", {}, ["sandbox.users", "needs sandbox.user"]),
         ("jion = ['a:1']", {}, ["unknown key jion", "did you mean join?"]),
@@ -219,23 +216,16 @@ def test_errors_in_the_settings_of_an_executor(
     assert all(part in message for part in parts), message
 
 
-@pytest.mark.parametrize("level", ["", "basic", "user"])
-def test_the_sandbox_settings_that_release_0_3_has_shipped_still_load(tmp_path: Path, level: str):
-    path = write(tmp_path, f"[sandbox]\nlevel = '{level}'\ntask-uids = ''\nnetwork = 'host'")
-
-    assert load_executor(path, join="127.0.0.1:1", sandbox_user="tiflow-task").sandbox.level != "off"
-
-
 def test_durations_and_sizes_are_numbers_in_code_and_text_in_diagnostics(tmp_path: Path):
-    path = write(tmp_path, "drain-timeout = '1.5s'\n[limits]\ndisk = ''\n[worker]\ngrowth-max = '2MiB'")
+    path = write(tmp_path, "drain-timeout = '1.5s'\n[limits]\ndisk = ''\n[retention]\nlogs-size = '2MiB'")
 
     config = load_executor(path, join="127.0.0.1:1")
 
     assert (config.drain_timeout.ms, config.drain_timeout.seconds) == (1_500, 1.5)
-    assert config.worker.growth_max.bytes == 2 << 20
+    assert config.retention.logs_size.bytes == 2 << 20
     assert config.limits.disk is None
     shown = masked_settings(config)
-    assert (shown["drain-timeout"], shown["worker"]["growth-max"]) == ("1500ms", "2MiB")
+    assert (shown["drain-timeout"], shown["retention"]["logs-size"]) == ("1500ms", "2MiB")
 
 
 @pytest.mark.parametrize("config", [MasterConfig(), ExecutorConfig()], ids=["master", "executor"])

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.unit.golden.recording import DIRECTORY, Schema, read_histories
+from tiflow.compat.rows import REMOVED
 from tiflow.exec.worker.loading.functions import Functions
 from tiflow.sched.machine import Machine
 from tiflow.sched.state.cluster import FORMAT, FORMAT_MIN
@@ -18,8 +19,12 @@ def test_only_the_newest_format_may_lack_a_recording():
 
 @pytest.mark.parametrize("format", range(FORMAT_MIN, RELEASED[-1] + 1))
 def test_the_fields_of_a_released_format_are_unchanged(format: int):
-    """A new field or value needs `Since` and a higher `FORMAT`. No field may be removed, or get another default."""
-    assert Schema(format).lines == (DIRECTORY / f"format-{format}.txt").read_text().splitlines()
+    """A new field or value needs `Since` and a higher `FORMAT`. No field may get another default, and a removed field
+    must be listed in `tiflow.compat.rows`."""
+    removed = {".".join((table, *path)) for table, paths in REMOVED.items() for path in paths}
+    released = (DIRECTORY / f"format-{format}.txt").read_text().splitlines()
+
+    assert Schema(format).lines == [line for line in released if line.split()[0] not in removed]
 
 
 @pytest.mark.parametrize("format", RELEASED)
@@ -57,5 +62,5 @@ def test_the_first_entry_raises_an_older_format(format: int):
     ],
 )
 def test_a_worker_finds_the_functions_of_tiflow_that_stored_jobs_name(name: str):
-    """If one of them moves, add its old name to `_BUILT_IN` in tiflow/exec/worker/loading/functions.py."""
+    """If one of them moves, add its old name to `FUNCTIONS` in tiflow/compat/pickled_names.py."""
     assert callable(Functions()._find(name))

@@ -236,7 +236,7 @@ def test_the_default_broker_variable_overrides_no_celery_instance(run_script):
 
         os.environ["CELERY_BROKER_URL"] = "tiflow://shop"
         app, partner, plain = Celery(), Celery(broker="amqp://partner"), Celery()
-        for variables in {}, {"TIFLOW_APP_USES_DEFAULT_BROKER": "1"}:
+        for variables in {}, {"TIFLOW_HAS_DEFAULT_BROKER": "1"}:
             os.environ.update(variables)
             CeleryWorker("shop", CelerySettings("__main__:app"))
             print(partner.conf.broker_write_url, plain.conf.broker_write_url)

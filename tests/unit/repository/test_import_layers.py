@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[3]
 #: the files that name a module of a higher layer without loading it, and those layers
 ONLY_NAMED = {
     "spec/deployed/celery_messages.py": {"celery"},  # tells workers what to import
+    "compat/pickled_names.py": {"client", "exec", "python"},  # the names in stored pickles and jobs
     "python/pickling/pickler.py": {"client"},  # keeps the names of these modules out of pickles
     "python/raised.py": {"celery", "django", "exec", "replay", "sdk", "testing"},  # hides frames in tracebacks
     "python/previews.py": {"client"},  # compares the name of a class
@@ -78,6 +79,6 @@ def test_only_the_client_uses_its_private_attributes():
     """The other parts use `Client.services`."""
     files = (ROOT / "tiflow/client").rglob("*.py")
 
-    assert [file.name for file in files if re.search(r"(client|connection)\._[a-z]", file.read_text())] == [
-        "connection.py"
-    ]
+    users = {file.name for file in files if re.search(r"(client|connection)\._[a-z]", file.read_text())}
+
+    assert users == {"connect.py", "connection.py"}

@@ -64,9 +64,7 @@ class Clock(Record, frozen=True):
     measured_ms: Millis = 0
 
 
-_NEW_CLUSTER = Cluster(
-    format=FORMAT
-)  #: so tests and simulations run in the newest format, unless they choose another
+NEW_CLUSTER = Cluster(format=FORMAT)  #: so tests and simulations run in the newest format too
 _NEW_ACCESS = Access()
 
 
@@ -195,7 +193,7 @@ class State:
 
     @property
     def cluster_row(self) -> Cluster:
-        return self.cluster.get(0, _NEW_CLUSTER)
+        return self.cluster.get(0, NEW_CLUSTER)
 
     @property
     def access(self) -> Access:

@@ -9,7 +9,6 @@ from typing import Any, Generic, TypeAlias, TypedDict, TypeVar
 from msgspec import Raw, ValidationError, msgpack
 from msgspec.structs import astuple, fields, replace
 
-from tiflow.compat import rows
 from tiflow.spec.record import Record
 
 Key = TypeVar("Key")
@@ -98,21 +97,17 @@ class Table(dict[Key, Row], Generic[Key, Row]):
         self._checked = data, self._decode(data)
         return data
 
-    def encode_rows(self, added: list[Row]) -> Raw:
+    def encode_rows(self, rows: list[Row]) -> Raw:
         """Encode the addition of these rows."""
-        return Raw(_encode((added, (), ())))
+        return Raw(_encode((rows, (), ())))
 
     def decode(self, data: Raw) -> list[Change]:
         """Return the changes that `encode` has encoded, relative to the present rows. Raises MsgspecError."""
         checked, self._checked = self._checked, None
         if checked is not None and checked[0] == data:  # the leader applies the entry that it has just made
-            return self._changes(*checked[1])
-        try:
-            return self._changes(*self._decode(data))
-        except ValidationError:
-            return self._changes(*self._decode(rows.read_changes(self.name, data)))
-
-    def _changes(self, added: list[Row], patched: list[Any], deleted: list[Key]) -> list[Change]:
+            added, patched, deleted = checked[1]
+        else:
+            added, patched, deleted = self._decode(data)
         changes: list[Change] = list(zip(map(self.key_of, added), repeat(None), added))
         for key, field_count, patch in patched:
             if len(patch) != field_count:  # the decoder has skipped a field

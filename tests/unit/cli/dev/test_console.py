@@ -65,12 +65,12 @@ def test_a_job_is_named_with_its_project():
     assert '"staging:mail-1"' in lines[0]
 
 
-@pytest.mark.parametrize(("kind", "count"), [("succeeded", 0), ("failed", 1)])
-def test_a_sweep_of_the_outbox_is_shown_only_if_it_fails(kind: str, count: int):
+@pytest.mark.parametrize(("cause", "count"), [(Cause.SUCCEEDED, 0), (Cause.RAISED, 1)])
+def test_a_sweep_of_the_outbox_is_shown_only_if_it_fails(cause: Cause, count: int):
     lines: list[str] = []
     task = Assignment(1, "sweep-1", 1, TaskSpec(work=Python(function="shop:outbox._sweep")), 0, 1, 1)
 
-    Feed(lines.append).ended(EndedAttempt(task, 0, 0, 1, TaskEnd(Cause[kind.upper()], 1)), "")
+    Feed(lines.append).ended(EndedAttempt(task, 0, 0, 1, TaskEnd(cause, 1)), "")
 
     assert len(lines) == count
 

@@ -215,15 +215,12 @@ def test_an_executor_that_the_operator_has_disabled_stays_disabled(server: FakeH
     assert steps(server, "--single") == ""
 
 
-def test_a_copy_of_a_released_unit_is_replaced_and_an_edited_copy_is_kept(server: FakeHost):
+def test_an_edited_copy_of_a_unit_is_kept_with_a_warning(server: FakeHost):
     master, executor = (Unit(server, UNITS, service) for service in (MASTER, EXECUTOR))
     write(master.copy, (UNITS / master.copy.name).read_text().replace("RestartSec=1", "RestartSec=9"))
-    of_0_2 = (UNITS / executor.copy.name).read_text().replace("StopSec=600", "StopSec=90")
-    of_0_2 = of_0_2.replace("LockPersonality", "RestrictSUIDSGID=yes\nLockPersonality")
-    write(executor.copy, re.sub(r"(?m)^(ExecStartPre=|Temporary|Runtime|Bind|Environment=| ).*\n", "", of_0_2))
+    write(executor.copy, (UNITS / executor.copy.name).read_text())
 
     plan = Plan(Request("--upgrade", UNITS), server)
-    assert [step.text for step in plan.steps] == ["install tiflow-executor.service"]
     assert [str(master.copy) in warning for warning in plan.warnings] == [True]
     master.install()
     executor.install()
@@ -381,12 +378,6 @@ def test_a_destination_is_probed_before_the_master_restarts(server: FakeHost):
     write(server.master_variables, '# mine\nAWS_ACCESS_KEY_ID=k#y\nAWS_SECRET_ACCESS_KEY="a #b"\n')
     planned = steps(server, "--upgrade", backup_to="s3://bucket/tiflow")
     assert [line.split()[0] for line in planned.splitlines()] == ["make", "check", "send", "start"]
-
-
-def test_a_bucket_is_refused_while_a_rollback_is_possible(server: FakeHost, overview: MagicMock):
-    overview.format = FORMAT - 1
-    with pytest.raises(TiflowError, match="finalize-upgrade"):
-        steps(server, "--upgrade", backup_to="s3://bucket/tiflow")
 
 
 @pytest.mark.parametrize("line", ["export KEY=hunter2", "KEY=hunter2 # mine", 'KEY="hunter2" # mine'])

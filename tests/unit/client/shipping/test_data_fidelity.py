@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, IntEnum
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -21,12 +21,12 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, field
 
 import tiflow
 from tiflow.client.shipping import data
-from tiflow.errors import FailedPrecondition, InvalidArgument
-from tiflow.master.admission import data_calls, signal_types
+from tiflow.errors import InvalidArgument
+from tiflow.master.admission import signal_types
 from tiflow.python import calls, running
 from tiflow.python.signatures import describe_signal, from_json, parameters_of
 from tiflow.spec.deployed.json_arguments import convert_arguments, json_digest, parse_arguments
-from tiflow.spec.model import RULES_0_2, Python, TaskSpec
+from tiflow.spec.model import FILLED_KEYS, Python, TaskSpec
 
 Color = Enum("Color", {"RED": "red", "PAIR": (1, 2), "PRICE": Decimal("1.10"), "NOTHING": None})
 Level = IntEnum("Level", "LOW HIGH")
@@ -380,7 +380,7 @@ def test_a_model_in_a_signal_keeps_its_unset_fields():
     signal_types.check(describe_signal(signal.name, signal._type), encoded)
 
     assert observed(signal._convert(calls.decode(encoded))) == observed(sent)
-    with patch.object(running, "task_spec", TaskSpec(Python("old:workflow", rules=RULES_0_2))):
+    with patch.object(running, "task_spec", TaskSpec(Python("old:workflow", rules=FILLED_KEYS))):
         assert signal._convert(sent)[0].model_fields_set == {"id", "host", "count"}  # as its steps have recorded
 
 
@@ -412,29 +412,3 @@ def test_a_forged_form_skips_no_validation(form: dict[str, list[Any]], error: st
 def test_a_forged_key_is_refused():
     with pytest.raises(InvalidArgument, match="must be a string or an enum"):
         received(json.dumps([[{"$pairs": {"[]": 1}}], {}, "data"]).encode())
-
-
-def test_a_large_signal_of_a_start_needs_a_final_upgrade_too():
-    signal = data.signal_as_data(calls.encode([*range(signal_types.ACTION_STEPS_MAX), Level.LOW]))
-    state, template = Mock(**{"cluster_row.format": 3}), Mock()
-    template.name = "shop/order"
-    with (
-        patch.object(data_calls.payloads, "function_of", return_value=Mock(target="shop:order")),
-        pytest.raises(FailedPrecondition, match="finalize-upgrade"),
-    ):
-        data_calls.checked_call(state, template, Mock(options={"signal": ["large", signal]}), 100)
-
-
-@pytest.mark.parametrize("value", [Line(), Level.LOW, (1,), {1}, {Level.LOW: 1}, datetime(2030, 1, 2, fold=1)])
-def test_a_form_that_the_previous_release_refuses_needs_a_final_upgrade(value: object):
-    with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
-        convert_arguments(parameters_of(function), *parse_arguments(text_of(value)), format=3)
-    signal = data.signal_as_data(calls.encode(value))
-    assert signal_types._has_objects(signal)
-    with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
-        signal_types.check(describe_signal("any", Named), signal, format=3)
-
-
-@pytest.mark.parametrize("value", [Change(main=Line(id=UUID(int=1), Host="h")), {"$set": [1]}, Point(1)])
-def test_other_values_need_no_final_upgrade(value: object):
-    convert_arguments(parameters_of(function), *parse_arguments(text_of(value)), format=3)

@@ -46,8 +46,8 @@ def test_a_call_that_times_out_while_the_loop_is_blocked_fails_instead_of_runnin
     assert ends(agent)[1] == (Cause.HUNG if is_killed else Cause.TIMED_OUT)
 
 
-@pytest.mark.parametrize(("ends_at", "kind"), [(0.4, "succeeded"), (0.6, "released")])
-def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at, kind):
+@pytest.mark.parametrize(("ends_at", "cause"), [(0.4, Cause.SUCCEEDED), (0.6, Cause.RELEASED)])
+def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at, cause):
     agent = leased(1)
     (run,) = agent.assign([calls(1, 1, timeout_ms=500)], now=0.0)
     call = call_id(run.number, 0)
@@ -57,8 +57,8 @@ def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at
     second_stops = agent.tick({}, now=ends_at)
     agent.calls_ended(run.slot, [(call, TaskEnd(Cause.SUCCEEDED, 1, results=[b"\xc0"]))], now=ends_at)
 
-    assert second_stops == ([] if kind == "succeeded" else [Cancel(run.slot, call, "timeout")])
-    assert ends(agent)[1] == (kind, 0)
+    assert second_stops == ([] if cause is Cause.SUCCEEDED else [Cancel(run.slot, call, "timeout")])
+    assert ends(agent)[1] is cause
 
 
 def test_calls_whose_process_keeps_dying_before_any_batch_run_alone_in_the_end():

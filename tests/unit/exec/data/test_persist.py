@@ -207,6 +207,6 @@ async def test_the_last_task_of_a_batch_is_reported_only_when_its_process_can_ta
     write(memories[0], ends, is_done=True)
     driver.poll(RUN.slot)
     assert [call[0] for call in agent.method_calls] == ["tasks_ended", "batch_ended"]
-    assert agent.tasks_ended.call_args.args[2].cause is Cause.RAISED
+    assert agent.tasks_ended.call_args.args[2].cause is Cause.CRASHED
     os.close(memories[0])
     driver.forget_all()

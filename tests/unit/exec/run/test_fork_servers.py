@@ -8,11 +8,12 @@ from collections import Counter
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.exec.conftest import TASK_TIMEOUT_MS, TIMED_OUT, alive
 from tests.unit.exec.fake_leader import assignment, eventually, python
-from tiflow.spec.deployed.apps import ALWAYS_FORK_VARIABLE, APP_VARIABLE, MODULES_VARIABLE, SHARING_VARIABLE
-from tiflow.spec.model import Program, Python
+from tiflow.spec.deployed.apps import APP_VARIABLE
+from tiflow.spec.model import AppSpec, Program, Python
 
 pytestmark = pytest.mark.tier(2)
 
@@ -148,7 +149,8 @@ class App:
 
     def __init__(self, leader, tasks, more: str = "", fork: str = "auto") -> None:
         self.leader, self.tasks, self.fork = leader, tasks, fork
-        self.env = {MODULES_VARIABLE: "gated", APP_VARIABLE: "app", SHARING_VARIABLE: "app"}
+        self.env = {APP_VARIABLE: "app"}
+        self.spec = AppSpec(modules=("gated",), shared_as="app")
         (tasks / "gated.py").write_text(GATED + more)
 
     def call(self, fence: int, function: str = "pids", **fields) -> None:
@@ -156,7 +158,7 @@ class App:
 
     def assignment(self, fence: int, function: str, **fields):
         work = Python(f"gated:{function}", (str(self.tasks),), program=Program("version"), fork=self.fork)
-        return assignment(fence, work, 0, 1, env=self.env, **fields)
+        return assignment(fence, work, 0, 1, env=self.env, app=self.spec, **fields)
 
     async def arrivals(self, gate: str) -> list[int]:
         path = self.tasks / f"at-{gate}"
@@ -314,7 +316,7 @@ async def test_an_app_that_always_forks_inherits_no_connection(start, leader, ta
         await start(leader)
         addresses = [one.getsockname() for one in (tcp, unix, udp)]
         app = App(leader, tasks, f"TCP, UNIX, UDP = {addresses}{PREFORK}")
-        app.env[ALWAYS_FORK_VARIABLE] = "1"
+        app.spec = replace(app.spec, forks_anyway="always")
         app.open("import")
 
         for fence in (1, 2):
@@ -339,7 +341,7 @@ async def test_an_app_that_always_forks_inherits_no_connection(start, leader, ta
 async def test_not_even_an_app_that_always_forks_shares_an_event_loop_or_a_database(start, leader, tasks, line):
     await start(leader)
     app = App(leader, tasks, line)
-    app.env[ALWAYS_FORK_VARIABLE] = "1"
+    app.spec = replace(app.spec, forks_anyway="always")
     app.open("import")
 
     app.call(1)

@@ -69,14 +69,6 @@ def test_a_deployed_workflow_gets_the_setup_that_another_workflow_has_passed(kin
     assert begin(cluster, running_parent(cluster), kind, {"setup": "m:set_up"}).setup == "m:set_up"
 
 
-@pytest.mark.parametrize("kind", [JOB, START])
-def test_masters_of_0_3_know_the_names_of_a_childs_options(kind: str):
-    cluster = Cluster()
-    begin(cluster, running_parent(cluster), kind, {})
-
-    assert "warn_after_ms" not in cluster[cluster.state.index.jobs["child"]].request.overrides.names
-
-
 def test_a_workflow_can_turn_off_the_warn_after_of_its_child():
     cluster = Cluster()
     cluster.join()

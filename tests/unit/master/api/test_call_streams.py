@@ -37,7 +37,6 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
-from tiflow.master.api import call_streams
 from tiflow.master.api.call_streams import SubmissionService
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.starts import start_jobs
@@ -52,7 +51,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.call_streams import PART_CALLS_MAX, OpenCalls
 from tiflow.rpc.api.executors import ListExecutors
-from tiflow.rpc.api.starts import StartJobs, StartNews, SubmitJob
+from tiflow.rpc.api.starts import StartJobs, SubmitJob
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.metadata import FORWARDED
 from tiflow.rpc.to_peers import Channels
@@ -330,16 +329,13 @@ def test_the_result_of_a_start_needs_no_further_request(servers: Servers, client
     assert servers.leader.counts.requests == {("SubmitJob", "OK"): 1, ("StartCall", "OK"): 5}
 
 
-@pytest.mark.parametrize("is_old_master", [False, True])
-def test_a_client_that_reads_no_results_stops_asking_for_them(servers, client, monkeypatch, is_old_master: bool):
-    if is_old_master:
-        monkeypatch.setattr(call_streams, "StartNews", lambda *fields, may_ignore_end=False: StartNews(*fields))
+def test_a_client_that_reads_no_results_stops_asking_for_them(servers, client):
     servers.leader.proposer.is_running = False
 
     def is_awaited() -> bool:
         return same.start(1).uid in servers.masters.clients.awaited
 
-    assert [is_awaited() for _ in range(UNREAD_MAX + 2)] == [True] * UNREAD_MAX + [is_old_master] * 2
+    assert [is_awaited() for _ in range(UNREAD_MAX + 2)] == [True] * UNREAD_MAX + [False] * 2
     assert client.services.starts.result(0, 0) is None
     assert is_awaited()
 

@@ -6,11 +6,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tests.unit.sched.support import Cluster
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import InvalidArgument
 from tiflow.master.api.projects import ProjectService
 from tiflow.rpc.api.projects import DeleteProject, SetProject
 from tiflow.sched.actions.admin import projects
-from tiflow.sched.actions.admin.cluster import raise_format
+from tiflow.sched.state.cluster import Project
 
 
 def service_of(cluster: Cluster) -> ProjectService:
@@ -60,7 +60,6 @@ async def test_a_deletion_removes_the_jobs_of_its_project_and_frees_the_name():
 async def test_no_uid_is_given_out_twice(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(projects, "UIDS", range(51_000, 51_003))
     cluster = Cluster()
-    cluster.run(raise_format, 4)
     service, uids = service_of(cluster), []
     for _ in range(3):
         for name in "pq":
@@ -73,15 +72,10 @@ async def test_no_uid_is_given_out_twice(monkeypatch: pytest.MonkeyPatch):
     assert (await service.set_project(SetProject("default"), Mock())).uid is None
 
 
-async def test_a_project_from_before_the_upgrade_shares_its_user_until_it_is_separated():
+async def test_a_stored_project_without_a_user_shares_one_until_it_is_separated():
     cluster = Cluster()
-    cluster.run(raise_format, 3)
+    cluster.run(lambda state: state.projects.put(Project("old")))
     service = service_of(cluster)
-    await service.set_project(SetProject("old"), Mock())
-    with pytest.raises(FailedPrecondition, match="finalize-upgrade"):
-        await service.set_project(SetProject("old", own_user=True), Mock())
-
-    cluster.run(raise_format, 4)
 
     assert (await service.set_project(SetProject("old", weight=2), Mock())).uid is None
     assert (await service.set_project(SetProject("old", own_user=True), Mock())).uid in projects.UIDS

@@ -40,7 +40,7 @@ def leader(directory: Path, data_dir: str = "/proc", *, size_mib: int = 1, **set
 
     config = MasterConfig(data_dir=data_dir, backup=BackupConfig(to=str(directory), **settings))
     master = SimpleNamespace(config=config, addresses=("m1",), now_ms=NOW_MS, is_lacking=False)
-    master.state = State(Bounds())
+    master.state, master.proposer = State(Bounds()), AsyncMock()
     master.raft, master.clocks = SimpleNamespace(cluster_id="c"), SimpleNamespace(now_ms=lambda: master.now_ms)
     master.backups = ScheduledBackups(master, SimpleNamespace(addresses=[]), parts)
     return master

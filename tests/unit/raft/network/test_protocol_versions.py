@@ -5,6 +5,7 @@ import contextlib
 
 import grpc
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.raft.conftest import History, until
 from tiflow.master.server.grpc_server import SERVER_OPTIONS
@@ -43,6 +44,13 @@ def test_peers_need_a_common_protocol_version(monkeypatch, own, peer, reason):
     found = refusal(OURS, hello(protocol_oldest=peer[0], protocol=peer[1]))
 
     assert found is None if reason is None else found is not None and found.startswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("format", "reason"), [(3, "m2 supports only format 3, and m1 has 5; upgrade m2"), (4, None)]
+)
+def test_a_peer_may_be_only_one_format_behind(format, reason):
+    assert refusal(replace(OURS, format=5), hello(format=format)) == reason
 
 
 class NewerServer(raft_pb2_grpc.RaftServicer):

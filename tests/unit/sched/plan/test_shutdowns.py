@@ -7,10 +7,8 @@ import pytest
 from tests.unit.sched.runs import Run
 from tests.unit.sched.support import Cluster, own
 from tiflow.sched.actions import attempts, cancel_and_pause, executors
-from tiflow.sched.actions.admin.cluster import raise_format
 from tiflow.sched.actions.lookup import ORIGINS_MAX, started_by
 from tiflow.sched.state.calls import Code
-from tiflow.sched.state.cluster import FORMAT
 from tiflow.sched.state.options import FollowUp
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import Selector
@@ -19,10 +17,8 @@ from tiflow.spec.model import Selector
 class Shutdown(Cluster):
     """The task `parent` runs on the executor e0, which is shutting down."""
 
-    def __init__(self, *, slots: int = 1, is_upgraded: bool = True) -> None:
+    def __init__(self, *, slots: int = 1) -> None:
         super().__init__()
-        if is_upgraded:
-            self.run(raise_format, FORMAT)
         self.function("once", at_most_once=True)
         self.function("f")
         self.join(slots=slots, labels={"disk": "ssd"})

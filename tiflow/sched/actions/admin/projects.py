@@ -59,7 +59,7 @@ def set_project(state: State, project: Project, own_user: bool = False) -> Proje
     `project.uid` is ignored. A project without a uid gets one if it is new, or if `own_user` is set.
 
     Raises:
-        FailedPrecondition: The deletion of an earlier project with this name, or an upgrade, is not finished.
+        FailedPrecondition: The deletion of an earlier project with this name is not finished.
         ResourceExhausted: Too many projects exist.
     """
     name, most = project.name, state.bounds.projects_max

@@ -8,12 +8,13 @@ import pytest
 from tests.unit.sched.runs import Run, cluster_with_workflow
 from tests.unit.sched.support import Cluster
 from tiflow.errors import AlreadyExists, FailedPrecondition, InvalidArgument, ResourceExhausted
-from tiflow.sched.actions import archive, cancel_and_pause, workflows
+from tiflow.sched.actions import archive, calls, cancel_and_pause, workflows
 from tiflow.sched.actions.repairs import manual_retries, repeated_steps, upgrading, workflow_retries
 from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
 from tiflow.sched.state.calls import CallRequest, Code, Outcome, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.parts import Rewind
+from tiflow.sched.state.state import State
 from tiflow.spec.steps import ALL_CALLS, CALL, CANCELED, CONTINUE, END, START, TIMEOUT, Renewal, StepSpec
 
 OK = Code.SUCCEEDED
@@ -336,7 +337,7 @@ def _upgrade(cluster: Cluster, move: workflow_retries.Move) -> None:
     cluster.run(upgrading.upgrade, move.job.request.id, move.job.uid, move.digest)
 
 
-def test_an_upgrade_replaces_the_calls_that_wait_and_keeps_all_other_steps() -> None:
+def test_an_upgrade_moves_a_run_and_its_children_and_keeps_their_steps() -> None:
     cluster, run, child = _run_of_app()
     child.listen(1)
     child.suspend(1)
@@ -353,10 +354,10 @@ def test_an_upgrade_replaces_the_calls_that_wait_and_keeps_all_other_steps() -> 
         _upgrade(cluster, move)
 
     assert [(job.version, job.phase) for job in (run.job, child.job)] == [("v2", Phase.RUNNING)] * 2
-    assert (run.codes(), child.codes()) == ({1: OK, 2: None, 3: None, 6: OK}, {1: None})
+    assert (run.codes(), child.codes()) == ({1: OK, 2: None, 3: None, 4: None, 5: None, 6: OK}, {1: None})
 
 
-def test_no_call_of_the_old_version_starts_while_an_upgrade_deletes_many() -> None:
+def _with_waiting_calls() -> tuple[Cluster, Run]:
     cluster = Cluster(checks=False)
     cluster.join()
     _deploy(cluster, "v1")
@@ -366,11 +367,27 @@ def test_no_call_of_the_old_version_starts_while_an_upgrade_deletes_many() -> No
     cluster.connected.clear()
     run.suspend(1)
     _deploy(cluster, "v2")
-    (move,) = upgrading.plan(cluster.state, run.job)
-
     cluster.connected.add("e0")
     cluster.leader.planner.wake_all()
-    _upgrade(cluster, move)
+    return cluster, run
+
+
+def test_no_call_of_the_old_version_starts_after_an_upgrade() -> None:
+    cluster, run = _with_waiting_calls()
+
+    _upgrade(cluster, *upgrading.plan(cluster.state, run.job))
+
+    assert ([call.uid for call in cluster.running()], len(run.steps)) == ([run.uid], 300)
+
+
+def test_a_stored_upgrade_that_deletes_the_waiting_calls_is_finished() -> None:
+    cluster, run = _with_waiting_calls()
+
+    def begin_as_stored(state: State) -> None:
+        workflow_retries.begin_rewind(state, run.uid, Rewind(is_upgrade=True))
+        calls.wait(state, workflow_retries.with_version(state, run.job, "v2", ""))
+
+    cluster.run(begin_as_stored)
 
     assert ([call.uid for call in cluster.running()], run.steps) == ([run.uid], {})
 
