@@ -35,7 +35,7 @@ def check_keys(tree: Mapping[str, Any], kind: type[Struct], path: str, prefix: s
     known = {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
     for key, value in tree.items():
         if key not in known:
-            remedy = suggest(key, known, "known keys are", prefix)
+            remedy = suggest(key, known, "remove it; the known keys are", prefix)
             raise InvalidArgument(f"{path}: unknown key {prefix}{key} = {show(value)}; {remedy}")
         for inner in (known[key], *get_args(known[key])):  # the type itself, or the members of a union with None
             if isinstance(value, dict) and isinstance(inner, type) and issubclass(inner, Struct):

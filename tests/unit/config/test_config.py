@@ -196,7 +196,7 @@ def test_errors_on_the_command_line_of_a_master(overrides: dict[str, Any], parts
         ("[labels]\n'a b' = 'c'", {}, ["labels: the label name"]),
         ("drain-timeout = '400d'", {}, ['drain-timeout = "400d"', "must be"]),
         ("log-size-max = '1B'", {}, ['log-size-max = "1B"', "must be"]),
-        ("[worker]\ngrowth-max = '1GiB'", {}, ["unknown key worker", "growth-max"]),
+        ("[worker]\ngrowth-max = '1GiB'", {}, ["unknown key worker", "growth-max", "remove it"]),
         ("[retention]\nlogs-size = '1KiB'", {}, ['retention.logs-size = "1KiB"', "must be between 1MiB and"]),
         ("[retention]\ndisk-reserve = ''", {}, ['retention.disk-reserve = ""', "is not a size"]),
         ("[env]\n'A=B' = 'c'", {}, ['env: "A=B"', "cannot be an environment variable"]),
