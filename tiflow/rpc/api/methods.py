@@ -1,59 +1,18 @@
 """The table of all methods, for servers. Clients import only the requests that they send."""
 
+import pkgutil
+from importlib import import_module
 from typing import Any
 
-from tiflow.rpc.api import (
-    access,
-    alerts,
-    apps,
-    arguments,
-    attempts,
-    blobs,
-    bulk,
-    call_streams,
-    cluster,
-    executors,
-    jobs,
-    limits,
-    overview,
-    projects,
-    published,
-    read_relay,
-    repairs,
-    schedules,
-    starts,
-    status,
-    workflows,
-)
+from tiflow.rpc import api
+from tiflow.rpc.api import arguments, attempts, blobs, executors, jobs, projects, schedules, workflows
 from tiflow.rpc.api.request import Request
 
-_SUBJECTS = (
-    access,
-    alerts,
-    apps,
-    arguments,
-    attempts,
-    blobs,
-    bulk,
-    call_streams,
-    cluster,
-    executors,
-    jobs,
-    limits,
-    overview,
-    projects,
-    published,
-    read_relay,
-    repairs,
-    schedules,
-    starts,
-    status,
-    workflows,
-)
+_MODULES = [import_module(f"{api.__name__}.{module.name}") for module in pkgutil.iter_modules(api.__path__)]
 METHODS: dict[str, type[Request[Any]]] = {
     name: kind
-    for subject in _SUBJECTS
-    for name, kind in vars(subject).items()
+    for module in _MODULES
+    for name, kind in vars(module).items()
     if isinstance(kind, type) and issubclass(kind, Request) and kind not in (Request, blobs.HolderRequest)
 }
 #: the methods that a follower answers from its own copy if the caller asks for it
