@@ -8,7 +8,7 @@ Those processes must start quickly, so each module imports as little as it can, 
 - `files` writes files atomically. `shared_store` reads and writes the store of results that all executors share.
   `stderr` writes the final output of a process without blocking.
 - `clock` is the wall clock, which tests replace. `ids` generates ids, and `parts` splits large data into messages.
-- `bitsets` treats integers as sets of tasks.
+- `bitsets` treats integers as sets of tasks. `context_variables` sets a variable for a block.
 - `grpc_channel` is the one place that creates gRPC channels, and `threads` marks the threads of the client.
 - `annotations` reads the signatures of user code, and `arguments` checks the arguments of public functions.
 - `decoders` creates msgspec decoders, and `counting` measures encoded data without decoding it.

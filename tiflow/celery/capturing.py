@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from tiflow.base.context_variables import SetTo
 from tiflow.celery.broker import Broker
 from tiflow.celery.messages import Message
 
@@ -36,8 +37,5 @@ current: ContextVar[Capture | None] = ContextVar("tiflow_celery_capture", defaul
 def captured(app: Any) -> Iterator[list[Captured]]:
     """Collect the messages that this thread publishes, instead of starting their jobs."""
     capture = Capture(app)
-    token = current.set(capture)
-    try:
+    with SetTo(current, capture):
         yield capture.messages
-    finally:
-        current.reset(token)

@@ -1,12 +1,12 @@
 """Gives each task its own version of Celery's global state, in a process whose tasks run in threads."""
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 import celery.result
+
+from tiflow.base.context_variables import SetTo
 
 _is_join_denied: ContextVar[bool] = ContextVar("is_join_denied", default=False)
 _output: ContextVar[Any] = ContextVar("output", default=None)
@@ -23,14 +23,9 @@ def separate_tasks() -> None:
     sys.stderr = _Stream(sys.stderr)
 
 
-@contextmanager
-def redirected_to(output: Any) -> Iterator[None]:
+def redirected_to(output: Any) -> SetTo[Any]:
     """Redirect stdout and stderr of the current task, unless `output` is None."""
-    token = _output.set(output)
-    try:
-        yield
-    finally:
-        _output.reset(token)
+    return SetTo(_output, output)
 
 
 class _Stream:

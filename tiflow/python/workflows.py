@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeGuard
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.base.context_variables import SetTo
 from tiflow.python import previews
 from tiflow.python.encoding import plain_arguments
 from tiflow.python.limits import KeyReader, with_own_limit
@@ -109,16 +110,15 @@ def dump(value: object, resolve: Callable[[Any], Any] | None = None) -> tuple[by
 
     Raises the errors of pickling.
     """
-    reset = _found.set(found := dict[int, None]())
+    found: dict[int, None] = {}
     try:
-        data = pickler.dumps(value, resolve)
+        with SetTo(_found, found):
+            data = pickler.dumps(value, resolve)
     except packing.NeedsPackage:
         raise TypeError(
             "a workflow cannot use handles, or futures from outside, because they end with their client; pass the "
             "value, or return it from a step"
         ) from None
-    finally:
-        _found.reset(reset)
     if len(found) >= NEEDS_MAX:
         raise ValueError(
             f"a step can have fewer than {NEEDS_MAX} futures as arguments; combine them in several steps"
@@ -135,11 +135,8 @@ def load(data: bytes, value_of: Callable[[int], Any]) -> Any:
             values[step] = value_of(step)
         return values[step]
 
-    reset = _inputs.set(cached_value)
-    try:
+    with SetTo(_inputs, cached_value):
         return pickle.loads(data)
-    finally:
-        _inputs.reset(reset)
 
 
 class SavedValue(NamedTuple):
@@ -151,13 +148,12 @@ class SavedValue(NamedTuple):
     @classmethod
     def take(cls, value: object) -> "SavedValue | None":
         """Return None if the value cannot be pickled."""
-        reset = _held.set(futures := list[StepInput]())
+        futures: list[StepInput] = []
         try:
-            return cls(pickler.dumps(value), futures)
+            with SetTo(_held, futures):
+                return cls(pickler.dumps(value), futures)
         except Exception:  # noqa: BLE001  the step that receives the value reports this
             return None
-        finally:
-            _held.reset(reset)
 
     def restore(self, value: Any) -> Any:
         """Return the value itself if it has not changed, and otherwise a copy of its earlier state."""

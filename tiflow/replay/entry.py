@@ -13,6 +13,7 @@ from typing import Any, Never
 from msgspec import convert, msgpack
 
 from tiflow.base.annotations import signature_of
+from tiflow.base.context_variables import SetTo
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import Canceled, TaskStopped
 from tiflow.python import calls, error_hints, middleware, progress, running
@@ -133,16 +134,14 @@ def _loading_arguments() -> Iterator[None]:
     is_app = running.app_task_spec() is not None  # otherwise this may be a test, whose other threads submit jobs
     current = running.current()
     running.set_current(None)
-    reset = workflow_runner.set(None)
     try:
-        with running.importing() if is_app else nullcontext():
+        with SetTo(workflow_runner, None), running.importing() if is_app else nullcontext():
             yield
     except (AttributeError, ImportError) as error:
         if is_app:
             error.add_note(f"tiflow: the arguments cannot be loaded here; {error_hints.for_load(error)}")
         raise
     finally:
-        workflow_runner.reset(reset)
         running.set_current(current)
 
 

@@ -6,13 +6,14 @@ joins its calls into batches. Everywhere else, each call is a batch of one.
 
 import functools
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence, Sized
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, get_args, get_origin
 
 from tiflow.base.annotations import signature_of
 from tiflow.base.arguments import check_type
+from tiflow.base.context_variables import SetTo
 from tiflow.base.durations import duration_ms
 from tiflow.errors import InvalidArgument
 from tiflow.python.runner import Function, is_async, layers, name_of
@@ -124,13 +125,13 @@ class Batched:
     def run(self, items: list[Any], calls: Sequence[tuple[int, int]] = ()) -> list[Any]:
         """Call a plain function, and return one outcome for each item. `calls`: see `running_batch`."""
         count = len(items)  # the function may change the list
-        with _in_batch(calls):
+        with SetTo(running_batch, calls):
             return self._checked(self.__wrapped__(items), count)
 
     async def run_async(self, items: list[Any], calls: Sequence[tuple[int, int]] = ()) -> list[Any]:
         """Like `run`, for an async function."""
         count = len(items)
-        with _in_batch(calls):
+        with SetTo(running_batch, calls):
             return self._checked(await self.__wrapped__(items), count)
 
     def _checked(self, results: Any, count: int) -> list[Any]:
@@ -186,12 +187,3 @@ def _remedy_for_parameters(function: Any) -> str:
     if parameters and parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
         return "if another decorator wraps the function, that decorator must use functools.wraps"
     return "put further arguments into each item"
-
-
-@contextmanager
-def _in_batch(calls: Sequence[tuple[int, int]]) -> Iterator[None]:
-    outer = running_batch.set(calls)
-    try:
-        yield
-    finally:
-        running_batch.reset(outer)

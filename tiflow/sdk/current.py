@@ -6,6 +6,7 @@ from contextvars import ContextVar, copy_context
 from types import CoroutineType
 from typing import Any, Never
 
+from tiflow.base.context_variables import SetTo
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
 from tiflow.python import running
@@ -153,11 +154,8 @@ def call_locally(function: Callable[..., Any], args: tuple[Any, ...], kwargs: di
     """Call a function in this process, so that `current` returns one key during the whole call."""
     if _local_call.get() is not None:
         return function(*args, **kwargs)
-    reset = _local_call.set([])
-    try:
+    with SetTo(_local_call, []):
         value = function(*args, **kwargs)
-    finally:
-        _local_call.reset(reset)
     if type(value) is CoroutineType and "TIFLOW_JOB_KEY" not in task_variables():
         return _await_locally(value)
     return value

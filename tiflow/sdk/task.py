@@ -5,6 +5,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
+from tiflow.base.context_variables import SetTo
 from tiflow.errors import InvalidArgument
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call
@@ -79,11 +80,8 @@ class Task(Function, Generic[P, R_co]):
             return call_locally(self._run_here, args, kwargs)  # type: ignore[no-any-return]
         from tiflow.replay.lost_changes import call_without_cluster  # most programs never need it
 
-        reset = in_plain_workflow.set(False)
-        try:
+        with SetTo(in_plain_workflow, False):
             return call_locally(call_without_cluster, (self, *args), kwargs)  # type: ignore[no-any-return]
-        finally:
-            in_plain_workflow.reset(reset)
 
     @overload
     def submit(self: "Task[P, Coroutine[Any, Any, V]]", /, *args: P.args, **kwargs: P.kwargs) -> "Future[V]": ...

@@ -10,6 +10,7 @@ from types import CodeType, CoroutineType
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
+from tiflow.base.context_variables import SetTo
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import runner as runners
 from tiflow.python.future import Future
@@ -75,15 +76,13 @@ class Workflow(Function, Generic[P, T_co]):
             )
         called_by_worker = callee.get()
         check_plain_call(self)
-        reset = in_plain_workflow.set(workflow_runner.get() is None)
         try:
-            value = self._run_here(*args, **kwargs)
+            with SetTo(in_plain_workflow, workflow_runner.get() is None):
+                value = self._run_here(*args, **kwargs)
         except Continuing:
             if is_callee(self, called_by_worker):
                 raise
             raise self._cannot_continue(f"{self.__name__}.submit(...).result()") from None
-        finally:
-            in_plain_workflow.reset(reset)
         if type(value) is CoroutineType and not is_callee(self, called_by_worker):
             value = self._inlined(value)
         return value  # type: ignore[no-any-return]

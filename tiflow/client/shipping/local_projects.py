@@ -10,14 +10,15 @@ import importlib.metadata
 import os
 import sys
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
 import tomlkit
 
+from tiflow.base.context_variables import SetTo
 from tiflow.base.paths import for_executors, with_slashes
 from tiflow.errors import InvalidArgument
 from tiflow.spec.packages import BACKEND, FILES_BYTES_MAX, FILES_MAX, LOCK, PROJECT, TREE
@@ -138,14 +139,9 @@ def read_toml(path: str) -> dict[str, Any]:
         raise InvalidArgument(f"packages: {path} is not valid TOML: {error}") from None
 
 
-@contextmanager
-def reading_only(paths: Iterable[str]) -> Iterator[None]:
+def reading_only(paths: Iterable[str]) -> SetTo[Any]:
     """Within the block, `packages` can refer only to the deployed files in `paths`, directly or indirectly."""
-    token = _readable.set(frozenset(map(os.path.realpath, paths)))
-    try:
-        yield
-    finally:
-        _readable.reset(token)
+    return SetTo(_readable, frozenset(map(os.path.realpath, paths)))
 
 
 def read_bytes(path: str) -> bytes:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from tiflow.base.context_variables import SetTo
 from tiflow.python import calls
 from tiflow.python.pickling.packing import Fetch, Package
 from tiflow.spec.model import InputJob
@@ -35,36 +36,22 @@ class Placeholder:
         return load_result, (self.id, self.uid)
 
 
-@contextmanager
-def providing(jobs: Sequence[InputJob], fetch: Fetch, loads: Callable[..., Any] = pickle.loads) -> Iterator[None]:
+def providing(jobs: Sequence[InputJob], fetch: Fetch, loads: Callable[..., Any] = pickle.loads) -> SetTo[Any]:
     """Let the pickles that are loaded in the block use the results that the masters have sent."""
     packages = {job.uid: Package([job.result], kind="outcome") for job in jobs if job.result is not None}
-    reset = _sent.set({uid: partial(calls.unpack, package, fetch, loads) for uid, package in packages.items()})
-    try:
-        yield
-    finally:
-        _sent.reset(reset)
+    return SetTo(_sent, {uid: partial(calls.unpack, package, fetch, loads) for uid, package in packages.items()})
 
 
-@contextmanager
-def resolving(resolve: Callable[[str, int], Any]) -> Iterator[None]:
+def resolving(resolve: Callable[[str, int], Any]) -> SetTo[Any]:
     """Let the pickles that are loaded in the block get all other results from `resolve(job_id, uid)`."""
-    reset = _resolve.set(resolve)
-    try:
-        yield
-    finally:
-        _resolve.reset(reset)
+    return SetTo(_resolve, resolve)
 
 
 @contextmanager
 def as_ids() -> Iterator[None]:
     """Let the pickles that are loaded in the block get the ids of jobs instead of their results."""
-    reset = _sent.set(None)
-    try:
-        with resolving(lambda job_id, uid: job_id):
-            yield
-    finally:
-        _sent.reset(reset)
+    with SetTo(_sent, None), resolving(lambda job_id, uid: job_id):
+        yield
 
 
 def load_inputs(
@@ -74,11 +61,8 @@ def load_inputs(
     read: Callable[[Sequence[Placeholder]], list[Any]],
 ) -> list[Any]:
     """Return the values of the inputs of a call. The results that the masters have not sent are read together."""
-    reset = _resolve.set(Placeholder)
-    try:
+    with resolving(Placeholder):
         values = [calls.unpack(package, fetch, loads) for package in packages]
-    finally:
-        _resolve.reset(reset)
     unsent = {at: value for at, value in enumerate(values) if type(value) is Placeholder}  # a job is a whole input
     if unsent:
         for at, result in zip(unsent, read(list(unsent.values())), strict=True):

@@ -23,6 +23,7 @@ from typing import Any, ClassVar, NamedTuple, Union
 import cloudpickle
 from msgspec import Struct, msgpack
 
+from tiflow.base.context_variables import SetTo
 from tiflow.python.future import HasFuture
 from tiflow.python.pickling import classes, manifest, packing, reducers, script, singletons
 from tiflow.python.pickling.constant_functions import global_names
@@ -58,11 +59,8 @@ def only_importable() -> Iterator[set[type]]:
     """Within the block, functions and classes that would be pickled with their code raise PicklingError. The
     yielded set collects the classes that the pickles name."""
     named: set[type] = set()
-    token = _named_classes.set(named)
-    try:
+    with SetTo(_named_classes, named):
         yield named
-    finally:
-        _named_classes.reset(token)
 
 
 class Pickler(cloudpickle.Pickler):  # type: ignore[misc]

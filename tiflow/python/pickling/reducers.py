@@ -14,8 +14,7 @@ import sys
 import threading
 import typing
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from pathlib import Path
 from types import CodeType, FunctionType, MappingProxyType
@@ -28,6 +27,7 @@ from msgspec import NODEFAULT
 from msgspec.structs import asdict, fields
 
 from tiflow.base.annotations import annotations_of
+from tiflow.base.context_variables import SetTo
 from tiflow.base.startup import if_imported
 from tiflow.errors import FailedPrecondition
 from tiflow.python.pickling.versions import PYTHON
@@ -169,14 +169,9 @@ def foreign_code(data: bytes) -> str:
     return _OTHER_PYTHON.format(found[1].decode(), PYTHON)
 
 
-@contextmanager
-def without_script_directory() -> Iterator[None]:
+def without_script_directory() -> SetTo[bool]:
     """Within the block, pickles do not depend on the directory in which the script is."""
-    token = hides_directory.set(True)
-    try:
-        yield
-    finally:
-        hides_directory.reset(token)
+    return SetTo(hides_directory, True)
 
 
 def file_name(path: str) -> str:

@@ -31,6 +31,7 @@ from weakref import WeakSet
 
 from msgspec import Struct, msgpack
 
+from tiflow.base.context_variables import SetTo
 from tiflow.python import error_hints, running
 from tiflow.python.pickling import classes, manifest, reducers, singletons
 from tiflow.python.runner import Function
@@ -418,26 +419,20 @@ class Loader:
             self._buffers = []
             self._unpickler = pickle.Unpickler(self._file, buffers=self._buffers)
         self._buffers += buffers  # the unpickler's iterator continues with the new buffers
-        was_loading = _loading_call.set(True)
-        try:
+        with SetTo(_loading_call, True):
             for _ in range(skipped):
                 self._unpickler.load()
             value = self._unpickler.load()
             end = manifest.start_of(pickled)
             while self._file.tell() < end:  # see `Pickler.dump_for_call`
                 self._unpickler.load()
-        finally:
-            _loading_call.reset(was_loading)
         return value
 
 
 def load_input(pickled: bytes, buffers: Iterable[Any] = ()) -> Any:
     """Unpickle the value of a handle or a future, in the same way as `Loader` unpickles a part of a call."""
-    was_loading = _loading_call.set(True)
-    try:
+    with SetTo(_loading_call, True):
         return pickle.loads(pickled, buffers=buffers)
-    finally:
-        _loading_call.reset(was_loading)
 
 
 def note_loaded(groups: list[dict[str, bytes]]) -> None:
