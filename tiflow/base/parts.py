@@ -1,9 +1,17 @@
 """Splits data that is too large for a single message or SQL statement."""
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import TypeVar
 
 T = TypeVar("T")
+
+
+def in_lists(items: Iterable[T], items_max: int) -> Iterator[list[T]]:
+    """Yield the items in order, in lists of at most `items_max` items. Without items, nothing is yielded."""
+    remaining = iter(items)
+    while part := list(islice(remaining, items_max)):
+        yield part
 
 
 def in_parts(

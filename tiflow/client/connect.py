@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 
 from tiflow.base.addresses import DEFAULT_ADDRESS
 from tiflow.base.arguments import check_type
+from tiflow.base.parts import in_lists
 from tiflow.client.client import Client
 from tiflow.client.connecting import cluster_choice
 from tiflow.client.connecting.local_cluster import LocalCluster
@@ -119,8 +120,7 @@ def read_results(jobs: Sequence[tuple[str, int]]) -> list[Any]:
         return [substitute.job(job_id, uid=uid).result() for job_id, uid in jobs]
     results = []
     with closing(Client()) as client:
-        for start in range(0, len(jobs), ENDED_JOBS_MAX):
-            part = jobs[start : start + ENDED_JOBS_MAX]
+        for part in in_lists(jobs, ENDED_JOBS_MAX):
             small = client.services.masters.call(GetResults(tuple(uid for _, uid in part)))
             results += [_result_of(client, job_id, uid, small.get(uid)) for job_id, uid in part]
     return results

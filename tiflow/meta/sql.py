@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from itertools import chain
 from typing import Any, Protocol
 
+from tiflow.base.parts import in_lists
 from tiflow.views.job_filter import STATES
 
 #: maximum number of keys in one statement: SQLite accepts 32,766 variables, and MySQL limits packets
@@ -85,8 +86,7 @@ def write_rows(
 
 def chunks(values: Iterable[Any]) -> Iterator[list[Any]]:
     """Split values into lists that fit into one statement."""
-    listed = list(values)
-    return (listed[start : start + CHUNK_KEYS] for start in range(0, len(listed), CHUNK_KEYS))
+    return in_lists(list(values), CHUNK_KEYS)
 
 
 def reason(error: Exception) -> str:

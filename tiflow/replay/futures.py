@@ -9,6 +9,7 @@ from weakref import WeakSet, WeakValueDictionary
 
 from msgspec.structs import replace
 
+from tiflow.base.parts import in_lists
 from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument, RemoteError
 from tiflow.python import calls
 from tiflow.python.future import Future, HasFuture, timed_out
@@ -354,8 +355,8 @@ class Waiter:
             self.abandoned.setdefault(number, history.count)
             if not (history.is_check or history.has_ended(number) or history.steps[number].is_abandoned):
                 unsent.append(number)
-        for start in range(0, len(unsent), BEGIN_MAX):
-            history.send(abandons=tuple(unsent[start : start + BEGIN_MAX]), abandoned_at=history.count)
+        for part in in_lists(unsent, BEGIN_MAX):
+            history.send(abandons=tuple(part), abandoned_at=history.count)
 
     def has_failed_cleanup(self, number: int) -> bool:
         outcome = self._history.steps[number].outcome

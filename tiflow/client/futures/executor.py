@@ -7,10 +7,10 @@ import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent import futures as standard
 from functools import cached_property, partial
-from itertools import islice
 from types import TracebackType
 from typing import Any, TypeVar
 
+from tiflow.base.parts import in_lists
 from tiflow.client.display import notebook
 from tiflow.client.futures.future import CallFuture
 from tiflow.client.futures.queue import SubmitQueue
@@ -111,7 +111,7 @@ class ClusterExecutor(standard.Executor):
         function, rows = callable_of(fn), items
         if chunksize > 1:
             function = calls.CallEach(function)
-            rows = zip(iter(lambda: list(islice(items, chunksize)), []), strict=False)
+            rows = zip(in_lists(items, chunksize), strict=False)
         arguments: Iterable[Arguments] = ((row, {}) for row in rows)
         if all(type(one) in (list, tuple, range) for one in iterables):
             arguments = list(arguments)

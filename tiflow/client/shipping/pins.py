@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from tiflow.base.parts import in_lists
 from tiflow.base.systems import after_fork
 from tiflow.base.threads import OwnThread
 from tiflow.errors import TiflowError, Unavailable
@@ -82,8 +83,8 @@ class PinRenewer:
                     ids += (self._dropped.get_nowait(),)
             ended = tuple(id for id in ids if self._held.pop(id, None))
         with suppress(TiflowError):
-            for start in range(0, len(ended), BLOBS_PER_REQUEST):
-                self._masters.call(RenewPins(end=ended[start : start + BLOBS_PER_REQUEST]), timeout_s=END_S_MAX)
+            for part in in_lists(ended, BLOBS_PER_REQUEST):
+                self._masters.call(RenewPins(end=tuple(part)), timeout_s=END_S_MAX)
         return bool(ended)
 
     def close(self) -> None:
@@ -107,8 +108,8 @@ class PinRenewer:
 
     def _renew(self) -> None:
         ids, began_at_s = tuple(self._held), time.time()
-        for start in range(0, len(ids), BLOBS_PER_REQUEST):
-            for id in self._masters.call(RenewPins(renew=ids[start : start + BLOBS_PER_REQUEST])):
+        for part in in_lists(ids, BLOBS_PER_REQUEST):
+            for id in self._masters.call(RenewPins(renew=tuple(part))):
                 try:
                     if held := self._held.get(id):
                         (held[1]() or HeldPin()).was_interrupted = True

@@ -14,6 +14,7 @@ from zlib import crc32
 
 from msgspec import msgpack
 
+from tiflow.base.parts import in_lists
 from tiflow.base.text import elided
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import Unavailable
@@ -113,11 +114,11 @@ class AttemptStore:
             await self.flush()
 
     def _write(self, db: sqlite3.Connection, rows: list[tuple[Any, ...]]) -> None:
-        for at in range(0, len(rows), 64):
+        for part in in_lists(rows, 64):
             while db.execute(_USED_BYTES).fetchone()[0] > self._bytes_max * 0.9:
                 if not db.execute(_DROP_OLDEST).rowcount:
                     raise sqlite3.DatabaseError("the list of free pages is damaged")
-            for_rows(db, "INSERT INTO attempts VALUES {rows}", rows[at : at + 64])
+            for_rows(db, "INSERT INTO attempts VALUES {rows}", part)
 
 
 def _of_tasks(db: sqlite3.Connection, job: tuple[int, int], request: pb.AttemptsRequest) -> list[Any]:

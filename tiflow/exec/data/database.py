@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import structlog
 
+from tiflow.base.parts import in_lists
 from tiflow.errors import Unavailable
 
 T = TypeVar("T")
@@ -95,8 +96,7 @@ def for_rows(db: sqlite3.Connection, statement: str, rows: Sequence[Sequence[Any
     marks = f"({','.join('?' * len(rows[0]))})"
     rows_max = VALUES_MAX // len(rows[0])
     selected = []
-    for start in range(0, len(rows), rows_max):
-        part = rows[start : start + rows_max]
+    for part in in_lists(rows, rows_max):
         selected += db.execute(statement.format(rows=",".join([marks] * len(part))), [*chain(*part)]).fetchall()
     return selected
 

@@ -4,8 +4,8 @@
 import os
 import time
 from collections.abc import Iterable, Iterator
-from itertools import islice
 
+from tiflow.base.parts import in_lists
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.agent.calls_per_worker import Beats
 from tiflow.exec.data import layout
@@ -64,8 +64,8 @@ class ProgressReader:
         self._read_ns.clear()
 
     def take_messages(self) -> Iterator[pb.Progress]:
-        unsent, self.unsent = iter(self.unsent.values()), {}
-        while part := list(islice(unsent, TASKS_PER_MESSAGE)):
+        unsent, self.unsent = self.unsent.values(), {}
+        for part in in_lists(unsent, TASKS_PER_MESSAGE):
             yield pb.Progress(tasks=part)
 
 

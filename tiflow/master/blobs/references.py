@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import Struct
 
+from tiflow.base.parts import in_lists
 from tiflow.daemon.pacing import in_slices, next_slice
 from tiflow.master.blobs.catalog import BlobId
 from tiflow.master.blobs.uses import UNUSED, Need, UseCounts, counted, highest
@@ -169,9 +170,8 @@ class BlobRows:
             return
         async for table in in_slices(("calls", *PART_TABLES, *_SEARCHED_TABLES)):
             rows = self._machine.state.tables[table]
-            keys = list(rows)
-            async for start in in_slices(range(0, len(keys), SCANNED_AT_ONCE)):
-                changes: list[Change] = [(key, None, rows.get(key)) for key in keys[start : start + SCANNED_AT_ONCE]]
+            async for keys in in_slices(in_lists(list(rows), SCANNED_AT_ONCE)):
+                changes: list[Change] = [(key, None, rows.get(key)) for key in keys]
                 self.follow(Applied({table: changes}, [], []))
         self._is_complete = True
 
@@ -328,8 +328,8 @@ class _Search:
         """Note which templates the ended jobs need. Only the last job with each function and outcome counts."""
         ended, calls = list(self._state.index.ended), self._state.calls
         last: dict[tuple[str, Phase, Kind], Call] = {}
-        async for start in in_slices(range(0, len(ended), SCANNED_AT_ONCE)):
-            jobs = [calls[uid] for _, uid in ended[start : start + SCANNED_AT_ONCE] if uid in calls]
+        async for part in in_slices(in_lists(ended, SCANNED_AT_ONCE)):
+            jobs = [calls[uid] for _, uid in part if uid in calls]
             last |= {(job.request.function, job.phase, job.kind): job for job in jobs}
         async for job in in_slices(last.values()):
             for name in _functions_of(job.request):

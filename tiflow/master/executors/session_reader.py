@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import structlog
 
+from tiflow.base.parts import in_lists
 from tiflow.errors import (
     TiflowError,
 )
@@ -104,9 +105,9 @@ class SessionReader:
             session.send(pb.LeaderMessage(deleted=pb.Deleted(lists_store=True)))
 
     async def _answer_kept(self, session: Session, uids: Sequence[int]) -> None:
-        for start in range(0, len(uids), KEPT_AT_ONCE):
+        for part in in_lists(uids, KEPT_AT_ONCE):
             try:
-                deleted = await self._find_deleted(list(uids[start : start + KEPT_AT_ONCE]))
+                deleted = await self._find_deleted(part)
             except TiflowError:
                 return  # the executor asks again
             if deleted:

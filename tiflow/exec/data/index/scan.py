@@ -9,11 +9,11 @@ import errno
 import heapq
 import os
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
 from sqlite3 import Connection
 
+from tiflow.base.parts import in_lists
 from tiflow.exec.data import layout, logs
 from tiflow.exec.data.index import tables
 from tiflow.exec.linux.trees import size_bytes
@@ -37,17 +37,11 @@ def listing(data_dir: str) -> Iterator[list[int]]:
     change another page of the index."""
     runs = []
     for kind in layout.KINDS:
-        for uids in _in_lists(layout.job_uids(f"{data_dir}/{kind}")):
+        for uids in in_lists(layout.job_uids(f"{data_dir}/{kind}"), LISTED_AT_ONCE):
             runs.append(array("q", sorted(uids)))
             if len(uids) == LISTED_AT_ONCE:
                 yield []
-    yield from _in_lists(heapq.merge(*runs))
-
-
-def _in_lists(uids: Iterable[int]) -> Iterator[list[int]]:
-    remaining = iter(uids)
-    while part := list(islice(remaining, LISTED_AT_ONCE)):
-        yield part
+    yield from in_lists(heapq.merge(*runs), LISTED_AT_ONCE)
 
 
 def scan_job(db: Connection, data_dir: str, job: int, history: int) -> None:
