@@ -47,7 +47,7 @@ from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import is_retried
 from tiflow.spec.follow_ups import EncodedEvent
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, Python, RetryPolicy, TaskSpec
-from tiflow.spec.steps import StepReply, StepRequest, StepSpec
+from tiflow.spec.steps import StepReply, StepRequest
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables, call_function
 from tiflow.testing.eager_scheduler import EXECUTOR, Scheduler, plain_job, plain_task_spec
 from tiflow.testing.eager_stack import Stack
@@ -200,8 +200,11 @@ def command_function(task: Any, task_spec: TaskSpec) -> Callable[..., Any]:
     return replacement_of(task) or partial(line_of(task), env=task_spec.env)
 
 
-class _Process:
-    """The `running.WorkflowHost` of one replay of a workflow, or of one attempt of a step."""
+class _Process(running.IdleHost):
+    """The `running.WorkflowHost` of one replay of a workflow, or of one attempt of a step.
+
+    It enforces no timeouts and ends no leftovers, because its threads and its process belong to the test.
+    """
 
     stopped = False
     unwinds = True
@@ -341,23 +344,6 @@ class _Process:
                 pickled = next((one.blob for one in task.attachments if one.stop), call_parts(item.data)[2])
                 work.arguments = [self._executor.store.read(pickled)]
             self._executor.work[row.call] = work
-
-    # ---- the rest of `running.WorkflowHost`
-
-    def mark_step(self, number: int) -> None:
-        """Do nothing: a crash would end the test, so there is no need to attribute it to a step."""
-
-    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
-        """Do nothing: eager mode enforces no timeouts."""
-
-    def mark_transfer(self, *, is_active: bool) -> None:
-        """Do nothing: eager mode enforces no timeouts."""
-
-    def end_leftovers(self, error: str = "", retry_after_ms: int = 0, *, is_snooze: bool = False) -> None:
-        """Do nothing: the threads and processes belong to the test."""
-
-    def retire(self) -> None:
-        """Do nothing: all replays share this process."""
 
     def leave(self, error: str = "") -> Never:
         if not self.is_leaving:

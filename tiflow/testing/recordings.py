@@ -12,7 +12,7 @@ from tiflow.client.apps.settings import find_root
 from tiflow.client.jobs.job import Job
 from tiflow.python.encoding import CALL, JSON, call_parts, json_text_of
 from tiflow.python.runner import Function, callable_of
-from tiflow.python.running import Leaving, WorkflowAttempt
+from tiflow.python.running import IdleHost, Leaving, WorkflowAttempt
 from tiflow.python.signatures import from_json
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay.entry import check_job
@@ -21,7 +21,7 @@ from tiflow.replay.upgrade_check import CheckedHistory
 from tiflow.rpc.api.workflows import ListSteps
 from tiflow.spec import names
 from tiflow.spec.model import Blob, Python, TaskSpec
-from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, StepSpec, Verdict
+from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, Verdict
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
 from tiflow.testing.eager_stack import Stack
 
@@ -44,8 +44,8 @@ class _RecordedStore(MemoryStore):
         return data
 
 
-class _LocalProcess:
-    """The `running.WorkflowHost` of a check."""
+class _LocalProcess(IdleHost):
+    """The `running.WorkflowHost` of a check, which runs no steps and is never suspended."""
 
     stopped = unwinds = is_leaving = False
     stack: Stack
@@ -55,27 +55,6 @@ class _LocalProcess:
 
     def ask(self, request: bytes, *, may_yield: bool = False) -> Never:
         raise AssertionError("a check has no leader")
-
-    def park(self) -> None:
-        """Do nothing: a check is never suspended."""
-
-    def tell(self, request: bytes) -> None:
-        """Do nothing: a check runs no steps."""
-
-    def mark_step(self, number: int) -> None:
-        """Do nothing: a check runs no steps."""
-
-    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
-        """Do nothing: a check runs no steps."""
-
-    def mark_transfer(self, *, is_active: bool) -> None:
-        """Do nothing: a check runs no steps."""
-
-    def end_leftovers(self, error: str = "", retry_after_ms: int = 0, *, is_snooze: bool = False) -> None:
-        """Do nothing: a check runs no steps."""
-
-    def retire(self) -> None:
-        """Do nothing: the process belongs to the test."""
 
     def leave(self, error: str = "") -> Never:
         self.verdicts.append(Verdict(error=error))

@@ -49,7 +49,6 @@ from tiflow.sdk.batches import Batched, batched_in
 from tiflow.spec.failures import CLEARING_STOPS, CannotRun, cut
 from tiflow.spec.idempotency_keys import item_key
 from tiflow.spec.model import CALLS_PER_WORKER_MAX, COLLECTED_INLINE_BYTES_MAX, RESULT_INLINE_BYTES_MAX
-from tiflow.spec.steps import StepSpec
 
 T = TypeVar("T")
 
@@ -190,8 +189,9 @@ class SharedWorker:
             self.collector.end(call)
 
 
-class _WorkerCall:
-    """One of a worker's concurrent calls. It implements `running.SharedCall` and `running.WorkflowHost`."""
+class _WorkerCall(running.IdleHost):
+    """One of a worker's concurrent calls. It implements `running.SharedCall` and `running.WorkflowHost`, but runs
+    no steps, because workflows never share a worker."""
 
     def __init__(self, shared: SharedWorker, begin: protocol.Begin, index: int) -> None:
         batch = begin.batch
@@ -477,24 +477,9 @@ class _WorkerCall:
         """Send a step's encoded request to the leader, and return the reply."""
         return self._exchange(protocol.Ask(self.id, request))
 
-    def park(self) -> None:
-        """Do nothing, because only workflows are parked, and they never share a worker."""
-
-    def tell(self, request: bytes) -> None:
-        """Do nothing, because only workflows record steps, and they never share a worker."""
-
-    def mark_step(self, number: int) -> None:
-        """Do nothing, because a call in a shared worker runs no steps that a crash could be blamed on."""
-
-    def clock_step(self, spec: StepSpec | None, timeout_ms: int = 0) -> None:
-        """Do nothing, because a call in a shared worker runs no steps that would need timing."""
-
     def mark_transfer(self, *, is_active: bool) -> None:
         """Tell the agent whether a large value is being stored or read. No time limit expires meanwhile."""
         self._shared.send(protocol.Transfer(self.id, is_active))
-
-    def end_leftovers(self, error: str = "", retry_after_ms: int = 0, *, is_snooze: bool = False) -> None:
-        """Do nothing, because a call in a shared worker runs no steps that could leave threads behind."""
 
     def retire(self) -> None:
         """Let this worker process begin no more calls."""
