@@ -7,7 +7,8 @@ or replaced, whereas a process with one dead loop looks healthy and does nothing
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Self, TypeVar
 from weakref import WeakKeyDictionary
@@ -179,3 +180,11 @@ async def first(*works: Coroutine[Any, Any, T]) -> T:
     if winner.cancelled():
         raise RuntimeError(f"{winner.get_name()} was canceled unexpectedly")
     return winner.result()
+
+
+@asynccontextmanager
+async def at_most(timeout_s: float) -> AsyncIterator[None]:
+    """Leave the block without an error when the time is up."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            yield

@@ -17,7 +17,7 @@ import structlog
 from tiflow import __version__
 from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon import log as logging_setup
-from tiflow.daemon.tasks import Scope
+from tiflow.daemon.tasks import Scope, at_most
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.context import ExecutorContext
@@ -222,7 +222,7 @@ class ExecutorProcess:
             connected.result()  # raises: the leader rejects this executor, or the data directory is unusable
         await self._drain()
         await self._session.close()
-        async with _at_most(1.0):
+        async with at_most(1.0):
             await connected
 
     # ---- stop
@@ -298,7 +298,7 @@ class ExecutorProcess:
             log.info("executor_stopping_tasks", running=agent.slots.busy, grace_s=round(grace_s))
             await self._wait(self._until_idle(), grace_s)
         runner.perform(agent.release(now(), at_once=True))
-        async with _at_most(HANDOVER_S_MAX):
+        async with at_most(HANDOVER_S_MAX):
             await self._until_idle()
 
     async def _hand_over_early(self) -> None:
@@ -314,13 +314,13 @@ class ExecutorProcess:
 
         if not await session.drained(min(left_s(), LEADER_WAIT_S_MAX)):
             log.warning("executor_reports_lost", reason="no leader committed them in time; these tasks run again")
-        async with _at_most(left_s()):
+        async with at_most(left_s()):
             await self._runner.workers.end_idle()
-        async with _at_most(left_s()):
+        async with at_most(left_s()):
             if self._early_handover is not None:
                 await self._early_handover
             await self._blobs.holder.hand_over(lambda: session.is_open)
-        async with _at_most(min(left_s(), LEADER_WAIT_S_MAX)):
+        async with at_most(min(left_s(), LEADER_WAIT_S_MAX)):
             await self._context.task_logs.flush(HANDOVER_S_MAX)
 
     async def _wait(self, until: Coroutine[Any, Any, None], timeout_s: float) -> bool:
@@ -418,14 +418,6 @@ def _identity(startup: Startup) -> pb.Hello:
         installation=installation(startup.settings.data_dir),
         machine=machine(),
     )
-
-
-@contextlib.asynccontextmanager
-async def _at_most(timeout_s: float) -> AsyncIterator[None]:
-    """Leave the block without an error when the time is up."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            yield
 
 
 def _exit_on_bug(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

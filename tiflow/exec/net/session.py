@@ -20,7 +20,7 @@ from tiflow import errors
 from tiflow.base.clock import SystemClock, proven_offset_ms
 from tiflow.base.ids import new_uid
 from tiflow.daemon.eventloop import Wakeup, next_round
-from tiflow.daemon.tasks import first
+from tiflow.daemon.tasks import at_most, first
 from tiflow.exec.agent.report_queue import ReportBatch
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
@@ -176,10 +176,9 @@ class LeaderSession:
 
     async def drained(self, timeout_s: float) -> bool:
         """Wait until all reports are committed. Return False if that takes longer than `timeout_s`."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self.has_reports:  # noqa: ASYNC110  once, at the end
-                    await asyncio.sleep(0.005)
+        async with at_most(timeout_s):
+            while self.has_reports:  # noqa: ASYNC110  once, at the end
+                await asyncio.sleep(0.005)
         return not self.has_reports
 
     @property

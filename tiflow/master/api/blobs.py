@@ -1,6 +1,5 @@
 """Request handlers for blobs: the leader's replies to clients and holders, and access to this master's store."""
 
-import asyncio
 import random
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,7 +11,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from tiflow.daemon.pacing import next_slice
-from tiflow.daemon.tasks import first
+from tiflow.daemon.tasks import at_most, first
 from tiflow.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -140,9 +139,8 @@ class BlobService:
         if replicator.awaits_executors:  # otherwise both copies would go to masters
             return
         replicator.catalog.check_quota(self._context.state, keys[0].project, keys)  # after `only_pin`
-        with suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_S_MAX):
-                await replicator.push(keys[0].project, parts, self._holder, preferred)
+        async with at_most(WAIT_S_MAX):
+            await replicator.push(keys[0].project, parts, self._holder, preferred)
 
     def _adopt(self, replicator: BlobReplicator, key: Key, request: KeepBlobs) -> None:
         assert request.result is not None

@@ -12,6 +12,7 @@ from typing import TypeVar
 import structlog
 
 from tiflow.daemon.pacing import SLICE_S, starvation
+from tiflow.daemon.tasks import at_most
 from tiflow.daemon.threads import BoundedThreads
 from tiflow.errors import Unavailable
 from tiflow.master.archive.peers import ArchiveReply, Peers
@@ -188,9 +189,8 @@ class ArchiveCopy(ExternalState):
             if extent is None:
                 await self._index_until_work()
                 await self._work.wait()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(COLLECT_S):
-                        await self._hurry.wait()
+                async with at_most(COLLECT_S):
+                    await self._hurry.wait()
             elif generation == self._generation:
                 self._extent, self._is_open = extent, True
                 advanced, self._advanced = self._advanced, asyncio.Event()

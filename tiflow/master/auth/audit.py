@@ -6,7 +6,6 @@ the rate of jobs. Only bulk actions slow down for the log. Records are queued, a
 
 import asyncio
 from collections import Counter, deque
-from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
 from itertools import islice
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 
 from tiflow.base.clock import TimeSource
 from tiflow.daemon.log import offer_records
+from tiflow.daemon.tasks import at_most
 from tiflow.errors import PermissionDenied, Unauthenticated, escape
 from tiflow.sched.machine import Machine
 from tiflow.security.principal import MASTER, STRANGER, TASK, Principal
@@ -121,9 +121,8 @@ class AuditLog:
         finally:
             self._loop = None
             self._end_window()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(STOP_S_MAX):
-                    await self._write_queue()
+            async with at_most(STOP_S_MAX):
+                await self._write_queue()
 
     def _keep_writing(self) -> None:
         self._timer = None

@@ -6,7 +6,7 @@ The methods only convert messages. They call the handlers of the REST API, which
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 import grpc
@@ -17,6 +17,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 from msgspec import Raw, json
 
 from tiflow.daemon.connections import GRPC_AGE_S, HANDSHAKE_S
+from tiflow.daemon.tasks import at_most
 from tiflow.errors import Internal, InvalidArgument, NotFound, PermissionDenied, Throttled, TiflowError, Unavailable
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.server.metrics import MasterMonitoring
@@ -140,14 +141,13 @@ class PublicServer(grpc.GenericRpcHandler):  # type: ignore[misc]
                 raise Throttled(f"{HEALTH_WATCHES_MAX} callers are already watching this master's health; use Check")
             self._health_watches += 1
             try:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(GRPC_AGE_S):  # strangers must not keep a connection open forever
-                        while True:
-                            health = self._health(service)
-                            if health != sent:
-                                sent = health
-                                await context.write(health)
-                            await asyncio.sleep(HEALTH_POLL_S)
+                async with at_most(GRPC_AGE_S):  # strangers must not keep a connection open forever
+                    while True:
+                        health = self._health(service)
+                        if health != sent:
+                            sent = health
+                            await context.write(health)
+                        await asyncio.sleep(HEALTH_POLL_S)
             finally:
                 self._health_watches -= 1
             raise Unavailable(f"a watch ends after {GRPC_AGE_S:.0f} s; call it again")

@@ -12,6 +12,7 @@ from msgspec.structs import asdict, fields, replace
 from tiflow.base.clock import SystemClock
 from tiflow.base.durations import parse_duration_ms
 from tiflow.base.ids import new_id
+from tiflow.daemon.tasks import at_most
 from tiflow.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -293,18 +294,17 @@ async def wait_for_end(call: RouteRequest, id: str, uid: int, wait_ms: int) -> N
     """Wait until the job has ended, for at most `wait_ms`. If the leader changes, continue with the new leader."""
     if not wait_ms:
         return
-    with suppress(TimeoutError):
-        async with asyncio.timeout(wait_ms / 1_000):
-            while True:
-                try:
-                    async with aclosing(call.master.stream(WatchJob(id, uid, NO_ROWS), call.by)) as updates:
-                        async for update in updates:
-                            uid = update.job.uid
-                    return
-                except Throttled:
-                    raise
-                except Unavailable:
-                    await asyncio.sleep(ELECTION_POLL_S)
+    async with at_most(wait_ms / 1_000):
+        while True:
+            try:
+                async with aclosing(call.master.stream(WatchJob(id, uid, NO_ROWS), call.by)) as updates:
+                    async for update in updates:
+                        uid = update.job.uid
+                return
+            except Throttled:
+                raise
+            except Unavailable:
+                await asyncio.sleep(ELECTION_POLL_S)
 
 
 async def list_tasks(call: RouteRequest) -> TaskList:
