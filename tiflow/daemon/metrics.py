@@ -28,8 +28,8 @@ class MetricsPage:
     several.
     """
 
-    def __init__(self, families: Iterable[Metric] = ()) -> None:
-        self.families = list(families)
+    def __init__(self) -> None:
+        self.families: list[Metric] = []
 
     def gauge(self, name: str, text: str, values: float | Mapping[Any, float], *labels: str) -> None:
         family = GaugeMetricFamily(name, text, labels=labels)

@@ -90,7 +90,7 @@ class RaftNode:
         external: ExternalState | None = None,
     ) -> None:
         config.check()
-        self._config = config
+        self.config = config
         self._machine = machine
         self._rng = rng or random.Random()
         self._security = security
@@ -158,7 +158,7 @@ class RaftNode:
         self._ticker.request()
 
     def _open(self) -> None:
-        config = self._config
+        config = self.config
         self.membership.load()
         self._disk = Disk(config, self._directory, self.membership.identity, self._ticker, self._fail)
         self._wal, self._snapshots = self._disk.wal, self._disk.snapshots
@@ -217,12 +217,12 @@ class RaftNode:
         await self._disk.close()
         self._lock.close()
         self._is_open = False
-        log.info("raft_stopped", name=self._config.name)
+        log.info("raft_stopped", name=self.config.name)
 
     def _fail(self, error: BaseException) -> None:
         if self.fatal.done():
             return
-        log.critical("raft_node_failed", name=self._config.name, directory=str(self._directory), error=repr(error))
+        log.critical("raft_node_failed", name=self.config.name, directory=str(self._directory), error=repr(error))
         self.fatal.set_exception(error)
         self._servicer.attach(None)
         self._halt()
@@ -277,10 +277,6 @@ class RaftNode:
     def election_timeout_s(self) -> float:
         """The longest election timeout. It grows while the members are slow."""
         return self._core.election_max_s
-
-    @property
-    def config(self) -> RaftConfig:
-        return self._config
 
     @property
     def disk(self) -> DiskSpace:
@@ -382,8 +378,8 @@ class RaftNode:
         if self.is_leader:
             peers = tuple(self._peer_status(peer) for _, peer in sorted(core.peers.items()))
         return NodeStatus(
-            name=self._config.name,
-            address=self._members[self._config.name].address,
+            name=self.config.name,
+            address=self._members[self.config.name].address,
             cluster_id=self.cluster_id,
             role=self._role(),
             term=self.term,
@@ -412,9 +408,7 @@ class RaftNode:
         self._check_leader()
         core = self._core
         if to is not None and to not in core.peers:
-            raise InvalidArgument(
-                f"{to} is not a peer of {self._config.name}; its peers are: {', '.join(core.peers)}"
-            )
+            raise InvalidArgument(f"{to} is not a peer of {self.config.name}; its peers are: {', '.join(core.peers)}")
         candidates = [peer for name, peer in core.peers.items() if to in (None, name) and core.isNodeConnected(peer)]
         if not candidates:
             raise Unavailable("no peer is connected" if to is None else f"{to} is not connected")
@@ -424,7 +418,7 @@ class RaftNode:
         asked = False
         try:
             # this member becomes a follower when it learns of the new term, and learns the new leader later
-            while (leader := self.leader) is None or leader.name == self._config.name:
+            while (leader := self.leader) is None or leader.name == self.config.name:
                 if self._loop.time() > deadline:
                     raise Unavailable(f"{target.id} did not take over within {TRANSFER_TIMEOUT_S:.0f} s")
                 if core.state == LEADER and not asked:
@@ -459,7 +453,7 @@ class RaftNode:
 
     def _leader_address(self) -> str | None:
         leader = self.leader
-        if leader is None or leader.name == self._config.name:
+        if leader is None or leader.name == self.config.name:
             return None
         return leader.address
 
@@ -586,7 +580,7 @@ class RaftNode:
             self._publish("follower", term)  # leadership was lost and regained within one tick
         was, self._published = self._published, (role, term)
         if role != was[0]:
-            log.info("raft_role_changed", name=self._config.name, role=role, term=term)
+            log.info("raft_role_changed", name=self.config.name, role=role, term=term)
         for callback in self._on_role:
             self._notify(callback, role, term)
 

@@ -38,7 +38,7 @@ def describe(packages: Packages) -> str:
     return f"{text[:_DESCRIBED_CHARS_MAX]}…"
 
 
-def check_packages(task: TaskSpec, packages: Packages) -> None:
+def check_packages(packages: Packages) -> None:
     """Raise InvalidField unless the packages of a task are valid."""
     key = "packages"
     check_fields(packages, f"{key}.")

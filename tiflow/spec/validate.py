@@ -219,7 +219,7 @@ def check_task_spec(task: TaskSpec) -> None:
     if task.secrets:
         check_secrets(task.secrets, task.env, "secrets")
     if task.packages is not None:
-        check_packages(task, task.packages)
+        check_packages(task.packages)
     if task.image:
         check_image(task)
     _check_retry_on(task, "retry_on")

@@ -254,7 +254,7 @@ PLANTS: Final[dict[str, Plant]] = {
         (
             Edit(
                 Core,
-                "_fail_proposals",
+                "fail_proposals",
                 "ProposalFailure(outcome_unknown=True)",
                 "ProposalFailure(outcome_unknown=False)",
             ),

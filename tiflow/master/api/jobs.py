@@ -213,7 +213,7 @@ class JobService:
         if info.state == "failed":
             reasons.append(views.full_error(state, job))
         if not info.ended:
-            reasons.append(views.last_failure(state, job))
+            reasons.append(views.last_failure(job))
         if not info.ended and leader is not None:
             reasons += [explanation.summary for explanation in explanations(leader, job)[:1]]
         shown = FollowUpInfo(job_id, info.state, "; ".join(filter(None, reasons)))

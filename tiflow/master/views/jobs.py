@@ -363,7 +363,7 @@ def continued_as(state: State, job: Call) -> str:
     return key_of(job.request.project, successor_id)
 
 
-def last_failure(state: State, job: Call) -> str:
+def last_failure(job: Call) -> str:
     """Describe the newest failed attempt of a call; "" if no recent attempt has failed."""
     for attempt in reversed(job.attempts):
         if attempt.code in TASK_FAILURES and attempt.code is not Code.LOST:

@@ -118,7 +118,7 @@ def failing_delivery(state: State, info: JobInfo) -> Problem | None:
     job = state.calls.get(info.uid)
     if job is None or info.type != NOTIFICATION or info.ended or not info.failed_revision:
         return None
-    reason = f"the notification is still being tried: {last_failure(state, job)}".removesuffix(": ")
+    reason = f"the notification is still being tried: {last_failure(job)}".removesuffix(": ")
     problem = Problem("job", info.id, "undelivered", reason, info.submitted_at_ms, revision=info.failed_revision)
     return under_its_cause(problem, info)
 

@@ -236,10 +236,6 @@ class Core(Replication):
         self._SyncObj__raftLeader = None
         self._deadline = now_s() + self._SyncObj__generateRaftTimeout()
 
-    def fail_proposals(self) -> None:
-        """Fail all pending proposals because this member is stopping."""
-        self._fail_proposals()
-
     # ---- replacements for objects of the library; the setters ignore the objects that its constructor creates
 
     @property
@@ -317,14 +313,15 @@ class Core(Replication):
         if was == LEADER and state != LEADER:
             self.leader_heard_at = now_s()
             # the library would answer pending proposals only when another entry overwrites them, or never
-            self._fail_proposals()
+            self.fail_proposals()
         if state == LEADER:
             self._failures = 0
             self._campaign_now = False
             self.rounds_answered.clear()
             self._sent_at.clear()
 
-    def _fail_proposals(self) -> None:
+    def fail_proposals(self) -> None:
+        """Fail all pending proposals, because this member no longer leads or is stopping."""
         waiting, self._waiting = self._waiting, {}
         for _, answer in waiting.values():
             answer(None, ProposalFailure(outcome_unknown=True))

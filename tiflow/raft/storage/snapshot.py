@@ -80,9 +80,9 @@ def read_snapshot(path: Path) -> Snapshot:
     return Snapshot(index, term, body)
 
 
-def write_snapshot(path: Path, index: int, term: int, body: bytes, *, fsync: bool = True) -> None:
+def write_snapshot(path: Path, index: int, term: int, body: bytes) -> None:
     """Write a complete snapshot. Blocks until it is done. Raises OSError."""
-    save = _SnapshotWriter(path.with_suffix(".tmp"), index, term, iter(()), fsync=fsync)
+    save = _SnapshotWriter(path.with_suffix(".tmp"), index, term, iter(()), fsync=True)
     save.write(body)
     save.finish(path)
 

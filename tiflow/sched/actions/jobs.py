@@ -103,7 +103,7 @@ def create(
         request,
         state.clock.wall_ms,
         len(_encode(request)),
-        _kind_of(request, template, options),
+        _kind_of(request, template),
         priority=options.priority,
     )
     if owner is not None:
@@ -145,7 +145,7 @@ def create(
     return call
 
 
-def _kind_of(request: CallRequest, template: Template, options: CallOptions) -> Kind:
+def _kind_of(request: CallRequest, template: Template) -> Kind:
     if request.client:
         return Kind.SUBMISSIONS
     if request.items is not None and template.is_workflow:
