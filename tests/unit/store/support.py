@@ -68,7 +68,8 @@ class World:
         set_lineage(machine.state, lineage)
         self.replica = lone_replica(machine, proposer=Mock(wall_ms=lambda: NOW_MS), config=config)
         self.archive = FakeArchive()
-        self.replicator = BlobReplicator(self.replica, {}, self.archive)
+        self.sessions: dict[str, Mock] = {}
+        self.replicator = BlobReplicator(self.replica, self.sessions, self.archive)
         self.replicator._settled_s = 0
         self.on_reply = asyncio.Event()
         self.on_reply.set()
@@ -133,5 +134,5 @@ def report(world: World, holder: str, *added: Key, **fields: object) -> Orders:
 
 
 def add_executor(world: World, uid: str) -> None:
-    world.replicator._sessions[uid] = Mock(machine=uid, draining=False)
+    world.sessions[uid] = Mock(machine=uid, draining=False)
     report(world, uid, is_first=True)

@@ -14,8 +14,7 @@ import pytest
 from tests.unit.store.support import KEEP_MS, NOW_MS, World, add_executor, key_of, old_store, path_of, report
 from tiflow.errors import NotFound
 from tiflow.master.blobs.catalog import Catalog
-from tiflow.master.blobs.pace import ListingPace
-from tiflow.rpc.api.blobs import ReadBlobs
+from tiflow.rpc.api.blobs import CopyBlobs, ReadBlobs
 from tiflow.spec.data.blobs import Key, Use
 
 PAGE = 4
@@ -24,6 +23,11 @@ PAGE = 4
 @pytest.fixture(autouse=True)
 def no_linger(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tiflow.master.blobs.deletion.LINGER_S", 0)
+
+
+@pytest.fixture(autouse=True)
+def no_wait_for_holders(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiflow.master.blobs.replicator.START_S", -math.inf)
 
 
 @pytest.fixture
@@ -38,7 +42,9 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("small_pages")
-async def test_new_and_wanted_blobs_do_not_wait_for_the_listing_of_old_ones(tmp_path: Path):
+async def test_new_and_wanted_blobs_do_not_wait_for_the_listing_of_old_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     world, keys = old_store(tmp_path, 5 * PAGE)
     replicator, catalog = world.replicator, world.replicator.catalog
     leftover = path_of(world, min(keys)).with_suffix(".1234.tmp")
@@ -53,7 +59,7 @@ async def test_new_and_wanted_blobs_do_not_wait_for_the_listing_of_old_ones(tmp_
     assert len(catalog.entries) <= PAGE + 2
     assert (replicator.knows_holders, replicator.awaited_copies("m:1")) == (False, 1)
 
-    replicator._pace = ListingPace(catalog, recovered_s=0)
+    monkeypatch.setattr("tiflow.master.blobs.pace.EARLY_BLOBS", math.inf)
     while world.holder.store.listing:
         await world.holder._report()
     assert (replicator.knows_holders, set(catalog.entries)) == (True, {*keys, new})
@@ -62,9 +68,11 @@ async def test_new_and_wanted_blobs_do_not_wait_for_the_listing_of_old_ones(tmp_
 
 
 @pytest.mark.usefixtures("small_pages")
-async def test_a_holder_lists_without_pauses_and_without_new_fields_for_a_leader_of_the_last_release(tmp_path: Path):
+async def test_a_holder_lists_without_pauses_unless_the_leader_asks_for_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     world, keys = old_store(tmp_path, 3 * PAGE)
-    world.replicator._with_listing = lambda orders, inventory, now_s: orders
+    monkeypatch.setattr("tiflow.master.blobs.pace.EARLY_BLOBS", math.inf)
     await world.holder.open()
 
     for _ in range(4):
@@ -136,7 +144,6 @@ async def calls_for_a_new_result(directory: Path, old_results: int) -> int:
     """Count the calls with which the leader takes in one result, evicts one blob and answers a drain."""
     world = World(directory)
     replicator = world.replicator
-    replicator._began_s = -math.inf
     keys = [key_of(b"%10d" % number) for number in range(old_results + 1)]
     for number, key in enumerate(keys[1:]):
         world.archive.add(key, Use.RESULT if number % 2 else Use.SPARE, NOW_MS - number)
@@ -173,19 +180,21 @@ def test_the_catalog_names_blobs_by_plain_tuples_which_the_garbage_collector_sto
 async def test_the_old_blobs_of_a_lost_holder_are_copied_again(tmp_path: Path):
     world, keys = World(tmp_path), [key_of(b"a"), key_of(b"b")]
     replicator = world.replicator
-    replicator._began_s, replicator._begin_copy, replicator.route = -math.inf, Mock(), Mock()
+    requests: asyncio.Queue[CopyBlobs] = asyncio.Queue()
+    world.replica.channels.ask_holder = lambda route, request, timeout_s: requests.put(request)
+    replicator.route = Mock()  # the executors have no rows in the state
     for holder in ("e1", "e2"):
         add_executor(world, holder)
         report(world, holder, *keys)
     for key in keys:
         world.archive.add(key, Use.RESULT)
     await replicator.sweep()
-    assert not replicator._begin_copy.called
+    assert not any(map(replicator.is_copying, keys))
 
-    del replicator._sessions["e1"]
+    del world.sessions["e1"]
     await replicator.sweep()
 
-    (request,) = replicator._begin_copy.call_args.args
+    request = await asyncio.wait_for(requests.get(), 5)
     assert (request.holder, set(request.blobs)) == ("m:1", {key.blob for key in keys})
 
 
