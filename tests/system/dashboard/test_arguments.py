@@ -2,8 +2,10 @@
 
 import shlex
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -12,8 +14,16 @@ from tests.support.cluster import Cluster
 from tests.system.dashboard.browser import Person
 from tiflow.errors import FailedPrecondition
 
+TEXT = "word " * 100 + "token=hunter2 NEEDLE"
 
-def test_the_input_of_a_failed_call_is_found_and_read(person: Person, cluster: Cluster):
+
+class FailedCalls(NamedTuple):
+    jobs: dict[str, tiflow.Job]
+    letter: Any  #: the large argument, whose class cannot be imported
+
+
+@pytest.fixture(scope="module")
+def failed(cluster: Cluster) -> Iterator[FailedCalls]:
     @dataclass
     class Letter:
         text: str
@@ -24,28 +34,44 @@ def test_the_input_of_a_failed_call_is_found_and_read(person: Person, cluster: C
             body.clear()
         raise ValueError("cannot parse")
 
+    letter = Letter(TEXT + " word" * 50_000)
+    with tiflow.connect(cluster.client().services.masters.given_addresses):
+        jobs = {
+            "small": hook.options(id="small").start(4711, [TEXT], "hunter2"),
+            "large": hook.options(id="large").start(4712, letter, password="hunter2"),
+            "hidden": hook.options(id="hidden", show_values=False).start(4711, TEXT),
+        }
+        for job in jobs.values():
+            job.wait()
+        yield FailedCalls(jobs, letter)
+
+
+def test_python_reads_the_arguments_as_they_were_passed(failed: FailedCalls):
     @tiflow.workflow
     def flow(body):
         pass
 
-    client, main = cluster.client(), sys.modules["__main__"]
-    with tiflow.connect(client.services.masters.given_addresses):
-        text = "word " * 100 + "token=hunter2 NEEDLE"
-        large = Letter(text + " word" * 50_000)
-        jobs = [
-            hook.options(id="small").start(4711, [text], "hunter2"),
-            hook.options(id="large").start(4712, large, password="hunter2"),
-            hook.options(id="hidden", show_values=False).start(4711, text),
-        ]
-        ends_ms = [job.wait().ended_at_ms for job in jobs]
-        previews = [job.info(details=True).arguments for job in jobs]
+    main = sys.modules["__main__"]
 
-        assert jobs[0].arguments() == ((4711, [text], "hunter2"), {})
-        assert jobs[1].arguments() == ((4712, large), {"password": "hunter2"})
-        assert flow.start(large).arguments() == ((large,), {})
-        assert sys.modules["__main__"] is main
-        with pytest.raises(FailedPrecondition, match="several calls"):
-            hook.start_map([], []).arguments()
+    assert failed.jobs["small"].arguments() == ((4711, [TEXT], "hunter2"), {})
+    assert failed.jobs["large"].arguments() == ((4712, failed.letter), {"password": "hunter2"})
+    assert flow.start(failed.letter).arguments() == ((failed.letter,), {})
+    assert sys.modules["__main__"] is main
+
+
+@pytest.mark.usefixtures("failed")
+def test_a_map_has_no_arguments_of_its_own():
+    @tiflow.task
+    def echo(value):
+        return value
+
+    with pytest.raises(FailedPrecondition, match="several calls"):
+        echo.start_map([]).arguments()
+
+
+def test_previews_and_filters_show_the_arguments_but_no_secrets(failed: FailedCalls, cluster: Cluster):
+    client = cluster.client()
+    previews = [job.info(details=True).arguments for job in failed.jobs.values()]
 
     assert ["NEEDLE" in preview for preview in previews] == [True, True, False]
     assert "hunter2" not in "".join(previews)
@@ -53,11 +79,21 @@ def test_the_input_of_a_failed_call_is_found_and_read(person: Person, cluster: C
     assert "password=" in previews[1]
     assert [job.id for job in client.jobs(arguments="order=4711")] == ["small"]
     assert not client.jobs(arguments="hunter2")
+
+
+def test_the_command_line_shows_the_arguments_and_hints_at_jobs_that_began_earlier(
+    failed: FailedCalls, cluster: Cluster
+):
     assert "NEEDLE" in cluster.cli("job", "get", "small").stdout
 
-    since = datetime.fromtimestamp((ends_ms[0] - 2) / 1_000, UTC).isoformat()
+    ended_at_ms = failed.jobs["small"].info().ended_at_ms
+    since = datetime.fromtimestamp((ended_at_ms - 2) / 1_000, UTC).isoformat()
     retry = cluster.cli("job", "retry", "--all", "--search", "small", "--since", since, "--yes")
     assert "such as small; --ended-since includes them" in retry.stderr
+
+
+def test_the_dashboard_shows_the_arguments_and_filters_by_them(person: Person, failed: FailedCalls, cluster: Cluster):
+    ends_ms = [job.info().ended_at_ms for job in failed.jobs.values()]
 
     person.opens("jobs/large", "NEEDLE")
     person.opens(f"jobs?function=hook&ended_before_ms={min(ends_ms)}", "No matching jobs")
