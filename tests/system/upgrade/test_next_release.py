@@ -147,7 +147,8 @@ def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
     def hours_left(at_hour: int) -> int:
         restart(cluster, "m1", f"{patch(next_release)}\n{LATER.format(ms=at_hour * HOUR_MS)}")
         cluster.wait_leader()
-        upgrade = pending_upgrade(leader_overview(cluster.client()).format, cluster.client().admin.raft_status())
+        overview = leader_overview(cluster.client())
+        upgrade = pending_upgrade(overview.format, cluster.client().admin.raft_status(), overview.old_executors)
         return round(upgrade.finalize_in_ms / HOUR_MS) if upgrade else 0
 
     eventually(lambda: leader_overview(cluster.client()).revision)

@@ -4,11 +4,13 @@ import json
 import os
 import pickle
 import pkgutil
+import re
 import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from signal import SIGTERM
 
 import pytest
 from msgspec.structs import fields
@@ -31,6 +33,8 @@ from tests.system.upgrade.releases import (
     versions,
 )
 from tests.system.upgrade.sites import Site
+from tiflow.compat.releases import is_older
+from tiflow.errors import FailedPrecondition
 from tiflow.python.pickling import pickler
 from tiflow.sched.state.cluster import FORMAT, FORMAT_MIN
 
@@ -55,7 +59,7 @@ def timed_step():
 """
 #: prints what users see of each way in which a task can end, as JSON
 DESCRIBE_ENDS = """
-import json, re
+import json
 import tiflow
 
 client = tiflow.connect()
@@ -75,7 +79,7 @@ def describe(job):
     except Exception as error:
         raised = [type(error).__name__, getattr(error, "exit_code", None)]
     outcomes = [attempt.outcome for attempt in job.history(0, attempts=True).attempts]
-    return [job.info().state, job.info().error, raised, outcomes]
+    return [job.info().state, job.info().error.replace(job.id, "ID"), raised, outcomes]
 
 print(json.dumps({name: describe(job) for name, job in jobs.items()}))
 """
@@ -90,6 +94,16 @@ def test_the_commit_of_the_newest_release_has_the_listed_version(release: Callab
     newest = list(RELEASES)[-1]
 
     assert f'__version__ = "{newest}"' in (release(newest) / "tiflow/__init__.py").read_text()
+
+
+@pytest.mark.parametrize("version", RELEASES)
+def test_the_gate_knows_the_format_of_each_release(release: Callable[[str], Path], version: str):
+    """An executor reports only its version, so the gate would admit a release that it does not know."""
+    source = (release(version) / "tiflow/sched/state/cluster.py").read_text()
+    (format,) = map(int, re.findall(r"^FORMAT = (\d+)", source, re.MULTILINE))
+
+    assert not is_older(version, format)
+    assert is_older(version, FORMAT) == (format < FORMAT)
 
 
 def test_the_recorded_logs_of_the_previous_release_are_unchanged(old: Path):
@@ -169,6 +183,43 @@ def test_versions_that_are_deployed_during_an_upgrade_work_in_every_mixture_of_r
             with subtests.test(f"the {kind} version with {mixture}"):
                 client.apps.rollback("facts", version)
                 check_facts(client, kind, minor_of(tiflow.__version__))
+
+
+@pytest.mark.parametrize("absence", ["stopped", pytest.param("frozen", marks=pytest.mark.tier(3))])
+def test_finalizing_waits_for_an_old_executor_which_is_refused_afterwards(
+    new_cluster: Callable[..., Cluster], old: Path, absence: str
+):
+    cluster = new_cluster(masters=1, executors=2, patches=dict.fromkeys(("m1", "e1", "e2"), patch(old)))
+    client = cluster.client()
+    restart(cluster, "e1", "")
+    eventually(lambda: cluster.log("e1").count("executor_registered") == 2, within_s=60)
+    restart(cluster, "m1", "")
+    cluster.wait_executors(2, within_s=60)
+
+    with pytest.raises(FailedPrecondition, match="cannot be finalized: executor e2 runs an older release;"):
+        client.admin.finalize_upgrade()
+    assert "executor e2 runs an older release" in " ".join(cluster.cli("status", "-o", "wide").stdout.split())
+    assert leader_overview(client).format == FORMAT_MIN
+
+    if absence == "stopped":
+        cluster.kill("e2", SIGTERM)
+    else:
+        cluster.pause("e2")
+    assert eventually(client.admin.finalize_upgrade, within_s=60, retry=(FailedPrecondition,)) == FORMAT
+    if absence == "stopped":
+        cluster.restart("e2")
+    else:
+        cluster.resume("e2")
+
+    assert cluster.wait_exit("e2") == 5
+    refusal = f"executor e2 runs tiflow {PREVIOUS}, which is too old for this cluster; upgrade it"
+    assert refusal in cluster.log("e2").splitlines()[-1]
+    assert start_command(client, ["true"]).wait(timeout=WAIT_S).state == "succeeded"
+
+    cluster.patch("e2", "")
+    cluster.restart("e2")
+    cluster.wait_executors(2, within_s=60)
+    assert versions(cluster) == ({tiflow.__version__}, {tiflow.__version__})
 
 
 def test_the_commands_of_the_previous_release_work_after_a_final_upgrade(

@@ -156,7 +156,7 @@ def test_no_request_fails_during_an_upgrade_a_rollback_and_a_final_upgrade(site:
 
     def deploy() -> None:
         (site.work / "mail/edition.txt").write_text(uuid4().hex)
-        assert "(new)" in site.tiflow("deploy", "mail")
+        assert "(replaces " in site.tiflow("deploy", "mail")
 
     def finalize() -> None:
         assert leader_overview(cluster.client()).format == FORMAT_MIN
