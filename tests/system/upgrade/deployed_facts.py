@@ -20,18 +20,20 @@ def check_facts(client: tiflow.Client, settings: str, deployed_by: tuple[int, ..
         return [limit.name for limit in client.limits.list() if limit.running and limit.name.startswith("facts/")]
 
     is_forked = settings == "forked"
+    # Forks need shared directories, so a version of 0.2 has not been forked since 0.3; see docs/operate/upgrades.md.
+    is_shared = is_forked and deployed_by >= (0, 3)
     seen = call("look")
     assert seen == {
         "middleware": True,
-        "forked": is_forked and deployed_by >= (0, 2),
-        "preloaded": is_forked and deployed_by >= (0, 2),
+        "forked": is_shared,
+        "preloaded": is_shared,
         "optimized": not is_forked and deployed_by >= (0, 4),
         "own interpreter": is_forked and deployed_by >= (0, 4),
     }, seen
 
     file = uuid4().hex
     call("leave_file", file)
-    assert call("leave_file", file) == (is_forked and deployed_by >= (0, 3)), "whether calls share their directory"
+    assert call("leave_file", file) == is_shared, "whether calls share their directory"
     assert call("step_has_retries"), "the app's defaults apply to steps"
 
     tidy = client.function("facts/tidy").start()

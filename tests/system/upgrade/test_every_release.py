@@ -96,7 +96,7 @@ def restore_on_empty_machines(site: Site) -> None:
     shutil.copytree(cluster.data_dir("m1") / "secret-keys", keys / "secret-keys")
     for name in ("m1", "e1"):
         remove_tree(str(cluster.data_dir(name)))
-    place = ["--data-dir", cluster.data_dir("m1"), "--advertise-addr", cluster.addresses["m1"], "--name", "m1"]
+    place = ["--data-dir", cluster.data_dir("m1"), "--advertise-addr", cluster.addresses["m1"]]
     site.tiflow("cluster", "restore", site.directory / "backup", "--keys", keys, *place)
 
 

@@ -164,6 +164,7 @@ def everything() -> None:
 def next_round(number: str) -> None:
     """Let the workflow `relay` run one round. Round 0 starts it."""
     if number == "0":
+        client.secrets.put("default/bank", "north")
         client.apps.deploy("ledger")
         start("relay", "relay")
     else:
