@@ -40,6 +40,7 @@ from tiflow import __version__
 
 pytestmark = pytest.mark.tier(3)
 
+LAST_WITH_ONE_USER = "0.3.0"  #: it runs the tasks of all projects as the same Unix user
 NEXT = f"{__version__}+next"
 MASTERS = "10.0.0.10,10.0.0.11,10.0.0.12"
 UP_TO_DATE = "This machine is up to date."
@@ -133,16 +134,18 @@ def meet():
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The bundles `previous`, `this` and `next`, and a `checkout`."""
+    """The bundles `one-user`, `previous`, `this` and `next`, and a `checkout`."""
     top = tmp_path_factory.mktemp("shared")
     top.chmod(0o755)
     wheels = download_wheels(top / "wheels", "-r", REPOSITORY / "requirements.lock")
     more = (f"{name}=={version(name)}" for name in ("hatchling", "fastapi", "uvicorn", "psycopg", "psycopg-binary"))
     download_wheels(top / "more-wheels", *more)
-    (top / "old-source").mkdir()
-    call("git", "-C", REPOSITORY, "archive", f"--output={top}/old.tar", RELEASES[PREVIOUS])
-    call("tar", "-C", top / "old-source", "-xf", top / "old.tar")
-    build_bundle(top / "old-source", wheels, top / "previous")
+    for name, release in ("previous", PREVIOUS), ("one-user", LAST_WITH_ONE_USER):
+        source = top / f"{name}-source"
+        source.mkdir()
+        call("git", "-C", REPOSITORY, "archive", f"--output={source}.tar", RELEASES[release])
+        call("tar", "-C", source, "-xf", f"{source}.tar")
+        build_bundle(source, wheels, top / name)
     build_bundle(copy_checkout(top / "checkout", __version__), wheels, top / "this")
     build_bundle(copy_checkout(top / "next-source", NEXT), wheels, top / "next")
     (top / "checkout/requirements.lock").write_text(lock_of(wheels))
@@ -787,8 +790,8 @@ def test_only_the_default_project_runs_as_the_task_user(network: Network):
     assert run_task(machine, "default", "id -un") == "homeless"
 
 
-def test_projects_of_the_previous_release_keep_their_files_until_they_are_separated(network: Network):
-    machine = new_server(network, source="previous")
+def test_projects_that_have_shared_a_user_keep_their_files_until_they_are_separated(network: Network):
+    machine = new_server(network, source="one-user")
     machine.shell("tiflow project set staging; install -d -m 0700 -o tiflow-task /srv/files")
 
     def write_files() -> None:
@@ -798,7 +801,7 @@ def test_projects_of_the_previous_release_keep_their_files_until_they_are_separa
 
     write_files()
     copy_software(machine, "this")
-    machine.shell(f"/opt/tiflow/current/install.sh use {PREVIOUS}")  # `copy_software` may have switched
+    machine.shell(f"/opt/tiflow/current/install.sh use {LAST_WITH_ONE_USER}")  # `copy_software` may have switched
 
     def check_refusal(word: str) -> None:
         before = machine.shell(FINGERPRINT)

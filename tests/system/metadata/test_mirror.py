@@ -306,7 +306,8 @@ async def test_a_batch_is_limited_by_its_size_and_repeated_until_it_is_written(m
 
 async def test_old_arguments_are_erased_in_slices_despite_a_damaged_row(master: Master, url: str, monkeypatch):
     with monkeypatch.context() as old_release:
-        old_release.setattr(mirror_source.MirrorSource, "eraser", lambda self: None)
+        old_release.setattr(mirror_source.MirrorSource, "erase", lambda self, records: tuple(records))
+        old_release.setattr("tiflow.meta.projector.ERASED_AT_ONCE", 0)
         async with master.leading(url) as archive:
             for number in range(5):
                 master.ended(f"j{number}", arguments="hunter2")
@@ -316,7 +317,6 @@ async def test_old_arguments_are_erased_in_slices_despite_a_damaged_row(master: 
     revert(url, saved)
     assert "hunter2" in repr(saved)
     monkeypatch.setattr("tiflow.meta.projector.ERASED_AT_ONCE", 2)
-    monkeypatch.setattr("tiflow.master.mirror.erasure.FORMAT", master.state.cluster_row.format)
 
     async with master.leading(url) as archive:
         await until(lambda: "hunter2" not in repr(backup(url)))

@@ -5,6 +5,7 @@ import zlib
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from signal import SIGTERM
 
 import pytest
 
@@ -22,6 +23,7 @@ from tiflow.rpc.api.jobs import CloneJob
 pytestmark = [pytest.mark.tier(2), pytest.mark.mysql]
 
 SECRET = "IbanDE0212"
+LAST_WITHOUT_ERASURE = "0.3.0"
 EXPIRING = {"metadata": {"retention": "0s"}, "archive": {"keep": "0s", "keep-failed": "0s"}}
 APP = """
 @tiflow.task
@@ -118,24 +120,16 @@ def test_the_database_keeps_no_arguments_of_ended_jobs(new_cluster, mysql: Serve
 
 
 @pytest.mark.tier(3)
-def test_old_rows_are_erased_once_the_upgrade_is_final(new_cluster, mysql: Server, tmp_path: Path):
-    old = f"{releases.patch(releases.extract('0.3.0', tmp_path))}\n{FAST_EXPIRY}"
+def test_the_rows_of_a_release_without_erasure_are_erased(new_cluster, mysql: Server, tmp_path: Path):
+    old = releases.patch(releases.extract(LAST_WITHOUT_ERASURE, tmp_path))
     url = mysql.create_database("upgraded")
-    cluster = new_cluster(masters=1, executors=1, metadata_url=url, master_config=EXPIRING, patches={"m1": old})
-    client = cluster.client()
-    run_jobs_until_they_expire(client, tmp_path)
-
-    releases.restart(cluster, "m1", FAST_EXPIRY)
-    start(client, len, SECRET, id="between")
-    eventually(lambda: mysql.execute("SELECT 1 FROM upgraded.jobs WHERE id = 'between' AND `change`"), within_s=60)
-    eventually(lambda: not leader_overview(client).archived)
-    releases.restart(cluster, "m1", old)
-    assert clone(cluster, "between").result(timeout=60) == len(SECRET)
+    patches = {"m1": f"{old}\n{FAST_EXPIRY}", "e1": old}
+    cluster = new_cluster(masters=1, executors=1, metadata_url=url, master_config=EXPIRING, patches=patches)
+    run_jobs_until_they_expire(cluster.client(), tmp_path)
     assert {table for table, _ in leaks(mysql, "upgraded")} == {"jobs", "job_archives", "job_code"}
 
+    cluster.kill("e1", SIGTERM)
     releases.restart(cluster, "m1", FAST_EXPIRY)
-    cluster.wait_executors(1, within_s=30)
-    client.admin.finalize_upgrade()
 
     eventually(lambda: not leaks(mysql, "upgraded"), within_s=60)
     check_history(cluster)
