@@ -70,7 +70,8 @@ class Site:
             assert not cluster.crashed()
             return all("executor_registered" in cluster.log(name) for name in cluster.executors)
 
-        eventually(has_started, within_s=60, retry=())
+        # After a restore, an empty executor waits for the leases of its predecessor, which can last two minutes.
+        eventually(has_started, within_s=150, retry=())
 
     def stop(self) -> None:
         for name in (*self.cluster.executors, *self.cluster.masters):

@@ -67,7 +67,7 @@ end = client.function("ends/end")
 jobs = {how: end.start(how) for how in ("return", "snooze", "raise", "crash")}
 jobs["hang"] = end.options(timeout=0.2).start("hang")
 jobs["step"] = client.function("ends/timed_step").start()
-for name, argv in {"exit": "exit 7", "signal": "kill -9 $$$$"}.items():
+for name, argv in {"exit": "exit 7", "signal": "kill -9 $$"}.items():
     jobs[name] = tiflow.command(["sh", "-c", argv]).start()
 jobs["missing"] = tiflow.command(["/no/such/program"]).start()
 jobs["slow"] = tiflow.command(["sleep", "3600"], timeout=0.2).start()
