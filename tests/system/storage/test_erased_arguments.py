@@ -5,7 +5,6 @@ import zlib
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from signal import SIGTERM
 
 import pytest
 
@@ -23,7 +22,13 @@ from tiflow.rpc.api.jobs import CloneJob
 pytestmark = [pytest.mark.tier(2), pytest.mark.mysql]
 
 SECRET = "IbanDE0212"
-LAST_WITHOUT_ERASURE = "0.3.0"
+#: makes a master write the rows of ended jobs with their arguments, as the releases up to 0.3 did
+WITHOUT_ERASURE = """
+from tiflow.master.mirror.mirror_source import MirrorSource
+from tiflow.meta import projector
+MirrorSource.erase = lambda self, records: tuple(records)
+projector.ERASED_AT_ONCE = 0
+"""
 EXPIRING = {"metadata": {"retention": "0s"}, "archive": {"keep": "0s", "keep-failed": "0s"}}
 APP = """
 @tiflow.task
@@ -120,15 +125,13 @@ def test_the_database_keeps_no_arguments_of_ended_jobs(new_cluster, mysql: Serve
 
 
 @pytest.mark.tier(3)
-def test_the_rows_of_a_release_without_erasure_are_erased(new_cluster, mysql: Server, tmp_path: Path):
-    old = releases.patch(releases.extract(LAST_WITHOUT_ERASURE, tmp_path))
+def test_rows_that_were_written_without_erasure_are_erased(new_cluster, mysql: Server, tmp_path: Path):
     url = mysql.create_database("upgraded")
-    patches = {"m1": f"{old}\n{FAST_EXPIRY}", "e1": old}
+    patches = {"m1": f"{FAST_EXPIRY}\n{WITHOUT_ERASURE}"}
     cluster = new_cluster(masters=1, executors=1, metadata_url=url, master_config=EXPIRING, patches=patches)
     run_jobs_until_they_expire(cluster.client(), tmp_path)
     assert {table for table, _ in leaks(mysql, "upgraded")} == {"jobs", "job_archives", "job_code"}
 
-    cluster.kill("e1", SIGTERM)
     releases.restart(cluster, "m1", FAST_EXPIRY)
 
     eventually(lambda: not leaks(mysql, "upgraded"), within_s=60)
