@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from tiflow.base.context_variables import SetTo
 from tiflow.celery.broker import Broker
 from tiflow.celery.messages import Message
 
@@ -36,6 +35,8 @@ current: ContextVar[Capture | None] = ContextVar("tiflow_celery_capture", defaul
 @contextmanager
 def captured(app: Any) -> Iterator[list[Captured]]:
     """Collect the messages that this thread publishes, instead of starting their jobs."""
+    from tiflow.base.context_variables import SetTo  # a sender that sends no group never needs it
+
     capture = Capture(app)
     with SetTo(current, capture):
         yield capture.messages

@@ -10,7 +10,6 @@ from tiflow.client.connection import Connection
 from tiflow.client.jobs.job import Job
 from tiflow.client.jobs.job_list import Filters, JobList, find_jobs, job_filter
 from tiflow.python.runner import refuse_in_workflow
-from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.jobs import GetJob
 from tiflow.rpc.pending import Waiting, finish, finish_in_loop
 from tiflow.spec.model import JobSpec
@@ -278,8 +277,17 @@ class Client(Connection):
             PermissionDenied: The caller may not change the jobs of a project that the filters name.
             Unavailable, OutcomeUnknown: The cluster has stopped answering. The message says how to continue.
         """
-        request = ChangeJobs("cancel", cutoff=cutoff, dry_run=dry_run, reason=reason, force=force, running=running)
-        return bulk.change_jobs(self, request, filters, progress)
+        return bulk.change_jobs(
+            self,
+            filters,
+            progress,
+            "cancel",
+            cutoff=cutoff,
+            dry_run=dry_run,
+            reason=reason,
+            force=force,
+            running=running,
+        )
 
     def retry_jobs(
         self,
@@ -299,8 +307,9 @@ class Client(Connection):
 
             client.retry_jobs(function="shop/mail", error="connection refused")
         """
-        request = ChangeJobs("retry", cutoff=cutoff, dry_run=dry_run, same_version=same_version)
-        return bulk.change_jobs(self, request, filters, progress)
+        return bulk.change_jobs(
+            self, filters, progress, "retry", cutoff=cutoff, dry_run=dry_run, same_version=same_version
+        )
 
     def run_jobs_now(
         self, *, dry_run: bool = False, cutoff: int = 0, progress: bool = False, **filters: Unpack[Filters]
@@ -313,7 +322,7 @@ class Client(Connection):
 
             client.run_jobs_now(function="shop/mail", error="connection refused")
         """
-        return bulk.change_jobs(self, ChangeJobs("run_now", cutoff=cutoff, dry_run=dry_run), filters, progress)
+        return bulk.change_jobs(self, filters, progress, "run_now", cutoff=cutoff, dry_run=dry_run)
 
     def signal_jobs(
         self,
@@ -341,8 +350,7 @@ class Client(Connection):
                 repeat, and is not listed in `BulkResult.jobs`. To continue an interrupted call, pass the same key.
         """
         signal = signals.bulk_signal(self, name, value, key)
-        request = ChangeJobs("signal", cutoff=cutoff, dry_run=dry_run, signal=signal)
-        return bulk.change_jobs(self, request, filters, progress)
+        return bulk.change_jobs(self, filters, progress, "signal", cutoff=cutoff, dry_run=dry_run, signal=signal)
 
     def delete_jobs(
         self, *, dry_run: bool = False, cutoff: int = 0, progress: bool = False, **filters: Unpack[Filters]
@@ -355,7 +363,7 @@ class Client(Connection):
 
             client.delete_jobs(function="shop/mail", state="canceled")
         """
-        return bulk.change_jobs(self, ChangeJobs("delete", cutoff=cutoff, dry_run=dry_run), filters, progress)
+        return bulk.change_jobs(self, filters, progress, "delete", cutoff=cutoff, dry_run=dry_run)
 
     @overload
     def start(

@@ -33,7 +33,6 @@ from tiflow.errors import (
 )
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc.api import codec
-from tiflow.rpc.api.cluster import GetResultStore, RaftStatus
 from tiflow.rpc.api.request import QUIET_S_MAX, Request, outcome_unknown
 from tiflow.rpc.api.starts import StartJobs
 from tiflow.rpc.channel import Channel
@@ -319,6 +318,8 @@ class MasterChannel:
 
     def _reaches_leader(self, address: str, *, may_redirect: bool = True) -> bool:
         """Send a cheap read that needs the leader, and end the outage if the read is answered."""
+        from tiflow.rpc.api.cluster import GetResultStore  # slow to import, and most senders never need it
+
         try:
             call = self.channel(address).unary_unary(codec.path(GetResultStore))
             call(codec.encode_request(GetResultStore()), timeout=ATTEMPT_S_MAX, metadata=self.metadata(address))
@@ -365,6 +366,8 @@ class MasterChannel:
 
     def _prefer_leader(self, channels: dict[str, Any]) -> None:
         """Prefer the leader, if this client can reach it at one of the addresses that it was given."""
+        from tiflow.rpc.api.cluster import RaftStatus  # as above
+
         for address, channel in channels.items():
             with suppress(CallError, TiflowError):
                 call = channel.unary_unary(codec.path(RaftStatus))

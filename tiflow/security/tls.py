@@ -28,7 +28,6 @@ from tiflow.base.addresses import address_host, address_port
 from tiflow.base.files import memory_file
 from tiflow.base.startup import Deferred
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
-from tiflow.security import guest
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import MASTER, MASTER_HOST, Principal
 
@@ -37,8 +36,10 @@ if TYPE_CHECKING:
 
     import grpc
     from cryptography import x509
+
+    from tiflow.security import guest
 else:  # these are slow to import, as is structlog, and most clients need none of them
-    asyncio, grpc = Deferred("asyncio"), Deferred("grpc")
+    asyncio, grpc, guest = Deferred("asyncio"), Deferred("grpc"), Deferred("tiflow.security.guest")
 
 
 FILE_BYTES_MAX = 1 << 20

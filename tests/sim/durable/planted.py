@@ -1,7 +1,7 @@
 """Planted bugs in workflows; see tests.sim.raft.planted."""
 
 from tests.sim.raft.planted import Edit, Plant
-from tiflow.master.admission import admission
+from tiflow.master.admission import starting
 from tiflow.master.translation import published as batches
 from tiflow.master.workflows import step_requests
 from tiflow.replay import perform
@@ -205,7 +205,7 @@ PLANTS = {
     ),
     "waiting-run-overtakes": _plant(successors, "pass_on_slice", "_waiting_run(state, run) or", "", _INBOXES),
     "start-signal-only-for-new-jobs": _plant(
-        admission, "start", "if admitted.signal is not None:", "if admitted.signal and receipt.is_new:", _INBOXES
+        starting, "start", "if admitted.signal is not None:", "if admitted.signal and receipt.is_new:", _INBOXES
     ),
     # timed steps
     "timeout-fails-the-workflow": _plant(attempts, "_blame_step", "Code.TIMED_OUT, ", "None, ", {"timed": True}),

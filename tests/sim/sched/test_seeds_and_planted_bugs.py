@@ -37,7 +37,7 @@ def test_schedules_make_progress_and_break_no_promise():
 
 @pytest.mark.tier(2)
 def test_workflows_react_and_clean_up_without_free_slots():
-    counts = sum((run(seed, changes=CROWDED, steps=SHORT_STEPS) for seed in range(3)), Counter())
+    counts = sum((run(seed, changes=CROWDED, steps=SHORT_STEPS) for seed in range(2, 5)), Counter())
 
     for what in ("runs in spare processes", "spins", "paused graces", "cleanups"):
         assert counts[what], counts

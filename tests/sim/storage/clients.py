@@ -104,7 +104,9 @@ class StorageClients(Clients):
         if job.place == "deleted" and found is not None and not job.may_be_outdated:
             raise Violation(f"job {uid} was read after its deletion")
         if self._model.is_readable(uid):
-            if found is None or found.calls[uid] != job.call or found.is_expired != (job.place == "expired"):
+            is_expired = job.place == "expired"
+            expected = job.mirrored if is_expired else job.call
+            if found is None or found.calls[uid] != expected or found.is_expired != is_expired:
                 raise Violation(f"job {uid} in the place {job.place} was read as {found and found.calls}")
             self._counts["reads"] += 1
 

@@ -24,6 +24,15 @@ class ModelJob(Struct):
     def id(self):
         return self.call.request.id
 
+    @property
+    def mirrored(self):
+        """The newest version in the database, where a digest replaces the arguments of an ended job."""
+        request = self.call.request
+        if self.call.outcome is None:
+            return self.call
+        digest = request.digest or request.digest_of_bytes()
+        return replace(self.call, request=replace(request, arguments=b"", digest=digest))
+
 
 def call_in(record):
     """Return the row of the job in a record, or why there is none."""
@@ -130,5 +139,5 @@ class Model:
 
     def _check_mirrored(self, job, why):
         found = call_in(self._database.record(job.call.uid))
-        if found != job.call:
-            raise Violation(f"job {job.call.uid} {why}, but the database has {found}, not {job.call}")
+        if found != job.mirrored:
+            raise Violation(f"job {job.call.uid} {why}, but the database has {found}, not {job.mirrored}")

@@ -81,8 +81,8 @@ def test_results_and_exceptions_are_written_and_read(new_cluster, tmp_path: Path
 @pytest.mark.parametrize("name", ["pids", "shared_pids"])
 def test_a_call_survives_a_stalled_and_killed_uploader(new_cluster, tmp_path: Path, name: str):
     with deploy(new_cluster, tmp_path, f"local://{tmp_path}/store") as client:
+        client.function(f"shop/{name}").start().result(LONG_S)  # a cold start may take longer than the timeout
         pids = client.function(f"shop/{name}").options(timeout=SLOWDOWN / 2)
-        pids.start().result(LONG_S)
         worker, uploader, _ = pids.start().result(LONG_S)
         assert uploader, "the uploader must not keep its worker from serving another job"
         os.kill(uploader, signal.SIGSTOP)

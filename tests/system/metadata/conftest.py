@@ -142,7 +142,7 @@ class State:
             "canceled": 0,
             "submitted_at_ms": 1_700_000_000_000,
         }
-        self.jobs[uid], self.bodies[uid] = JobRow(id=id, uid=uid, checksum=self.revision, **(values | fields)), body
+        self.jobs[uid], self.bodies[uid] = JobRow(id=id, uid=uid, checksum=-self.revision, **(values | fields)), body
         self.changed.add(uid)
         return uid
 
@@ -175,6 +175,7 @@ class State:
         return self.restores
 
     def erase(self, records):
+        """The jobs have no arguments, and their negative checksums say so."""
         return tuple(records)
 
     async def batch(self, after: Position) -> ChangeBatch:
@@ -193,7 +194,7 @@ class State:
         return list(self.jobs)
 
     async def checksums(self, uids: Sequence[int]) -> dict[int, int]:
-        return {uid: self.jobs[uid].checksum for uid in uids if uid in self.jobs}
+        return {uid: abs(self.jobs[uid].checksum) for uid in uids if uid in self.jobs}
 
     async def unknown(self, uids: Sequence[int]) -> list[int]:
         return [uid for uid in uids if uid not in self.jobs]

@@ -253,7 +253,11 @@ async def test_changes_reach_the_database_after_a_leader_without_its_url(master:
     assert [(row.id, row.state) for row in in_database(url).values()] == [("paused", "paused")]
 
 
-async def test_a_rejected_job_stays_on_the_masters(master: Master, url: str, request: pytest.FixtureRequest):
+async def test_a_rejected_job_stays_on_the_masters(
+    master: Master, url: str, request: pytest.FixtureRequest, monkeypatch
+):
+    # The items stand in for large results, which are not erased.
+    monkeypatch.setattr("tiflow.master.mirror.erasure._erase_body", lambda record: record.body)
     async with master.leading(url) as archive:
         await mirrored(archive)
     items = msgpack.encode([os.urandom(30_000).hex() for _ in range(30)])

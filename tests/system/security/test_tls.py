@@ -41,7 +41,7 @@ def hello(cluster: Cluster, name: str, tls: Tls, to: str) -> grpc.RpcError:
     """Connect to the master `to` under the name of the master `name`. Return the error."""
     members = sorted(cluster.addresses.values())
     words = raft.Hello(
-        protocol=PROTOCOL, name=cluster.addresses[name], members=members, fresh=True, session=time_ns()
+        protocol=PROTOCOL, name=cluster.addresses[name], members=members, fresh=True, session=time_ns(), format=FORMAT
     )
     with open_channel(cluster.addresses[to], tls, []) as channel, pytest.raises(grpc.RpcError) as caught:
         next(raft_pb2_grpc.RaftStub(channel).Stream(iter([raft.Batch(hello=words)]), timeout=60))

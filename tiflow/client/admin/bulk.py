@@ -1,6 +1,7 @@
 """Changes all jobs that match a filter, one slice after another."""
 
 from collections.abc import Generator, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -9,11 +10,12 @@ from tiflow.client.display.progress_bar import ProgressBar
 from tiflow.client.jobs.job_list import FIELDS, Filters, job_filter, several
 from tiflow.errors import InvalidArgument, Unavailable
 from tiflow.rpc.api.bulk import ChangeJobs
-from tiflow.views.bulk import BulkResult, BulkSlice, selected_states
+from tiflow.views.bulk import BulkAction, BulkResult, BulkSlice, selected_states
 
 
-def change_jobs(client: AnyClient, request: ChangeJobs, filters: Filters, progress: bool) -> BulkResult:
-    """Run an action with the filters that a user has passed to a method of the client."""
+def change_jobs(client: AnyClient, filters: Filters, progress: bool, action: BulkAction, **fields: Any) -> BulkResult:
+    """Run an action with the filters that a user has passed to the client. `fields` are those of `ChangeJobs`."""
+    request = ChangeJobs(action, **fields)
     if not filters:
         raise InvalidArgument(f'the action {request.action} needs a filter; pass project="*" if you mean all jobs')
     for name in filters:

@@ -22,7 +22,6 @@ from tiflow.python.future import HasFuture, JobFuture
 from tiflow.python.runner import refuse_in_workflow, wait_ms
 from tiflow.python.running import check_may_block, refuse_wait_in_batch
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview
-from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import (
     NO_ROWS,
     CancelJob,
@@ -36,7 +35,6 @@ from tiflow.rpc.api.jobs import (
     WaitJobs,
     WatchJob,
 )
-from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.request import WAIT_MS_MAX, Request
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.pending import Waiting, finish, finish_in_loop
@@ -57,6 +55,7 @@ if TYPE_CHECKING:
     from tiflow.client.jobs.results import Result, Results
     from tiflow.python.signals import Signal
     from tiflow.rpc import tiflow_pb2 as pb
+    from tiflow.rpc.api import executors, repairs
     from tiflow.spec.published import StoredValue
     from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
     from tiflow.views.steps import JobSteps
@@ -68,6 +67,7 @@ else:  # most commands do not need them, and neither does a process that only st
     results = Deferred("tiflow.client.jobs.results")
     signals = Deferred("tiflow.client.jobs.signals")
     step_values = Deferred("tiflow.client.jobs.step_values")
+    executors, repairs = Deferred("tiflow.rpc.api.executors"), Deferred("tiflow.rpc.api.repairs")
     pb = Deferred("tiflow.rpc.tiflow_pb2")
 
 PROGRESS_POLL_S = 0.25  #: polling interval for a job whose progress is shown but cannot be watched
@@ -600,8 +600,8 @@ class Job(HasFuture[R_co]):
 
         Only the files of the latest attempt of each task are listed. They are kept until the job is deleted.
         """
-        executors = self._client.services.masters.call(ListExecutors())
-        return files.list_files(self._client.services.executors, self.info(spec=True), executors, task_ends(self))
+        listed = self._client.services.masters.call(executors.ListExecutors())
+        return files.list_files(self._client.services.executors, self.info(spec=True), listed, task_ends(self))
 
     def _ipython_display_(self) -> None:
         from tiflow.client.display import notebook
@@ -690,7 +690,7 @@ class Job(HasFuture[R_co]):
         token = ids.new_uid(
             self._client.services.rng
         )  # generated once, so that a repeated request has no further effect
-        request = RetryJob(self.id, token, ranges, self.uid, same_version, from_step, dry_run, confirm)
+        request = repairs.RetryJob(self.id, token, ranges, self.uid, same_version, from_step, dry_run, confirm)
         if self._client.services.starts is not None:
             self._client.services.starts.forget(self.uid)
         return self._after_checks(request, progress)
@@ -710,10 +710,10 @@ class Job(HasFuture[R_co]):
             FailedPrecondition: The job is not a waiting workflow of an app, or is incompatible with the current
                 version. Nothing was changed.
         """
-        request = UpgradeJob(self.id, dry_run, self.uid)
+        request = repairs.UpgradeJob(self.id, dry_run, self.uid)
         return self._after_checks(request, progress)
 
-    def _after_checks(self, request: RetryJob | UpgradeJob, progress: bool) -> JobInfo:
+    def _after_checks(self, request: "repairs.RetryJob | repairs.UpgradeJob", progress: bool) -> JobInfo:
         is_announced = False  # each child of a workflow has a check of its own
         while True:
             info = self._client.services.masters.call(replace(request, returns_check=True))

@@ -9,6 +9,7 @@ import structlog
 from msgspec.structs import replace
 
 from tiflow.base.counting import has_more_values
+from tiflow.compat import wire
 from tiflow.daemon.offload import INLINE_BYTES_MAX, current_account, offload
 from tiflow.daemon.pacing import next_slice
 from tiflow.errors import (
@@ -226,7 +227,7 @@ class RequestRouter:
 async def decode(kind: type[Request[Any]], data: bytes) -> Request[Any]:
     if len(data) > INLINE_BYTES_MAX and has_more_values(data, INLINE_VALUES_MAX):
         return await offload(lambda: decode_request(kind, data))
-    return decode_request(kind, data)
+    return decode_request(kind, wire.read_request(kind.__name__, data))
 
 
 async def _guarded(kind: type[Request[Any]], work: Callable[[], Awaitable[Any]]) -> Any:

@@ -8,7 +8,6 @@ from msgspec import msgpack
 
 from tiflow.base.counting import SAFE_BYTES_MAX, UNSAFE_KEYS, VALUES_MAX, has_more_values, has_unsafe_keys
 from tiflow.base.decoders import decoder
-from tiflow.compat import wire
 from tiflow.errors import Internal, InvalidArgument
 from tiflow.rpc.api.request import Reply, Request
 from tiflow.rpc.api.starts import StartJobs, SubmitJob
@@ -68,7 +67,7 @@ def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
     if size_bytes > SAFE_BYTES_MAX and has_unsafe_keys(data):
         raise InvalidArgument(f"{kind.__name__}: {UNSAFE_KEYS}")
     try:
-        request: Request[Any] = decoder(kind)(wire.read_request(kind.__name__, data))
+        request: Request[Any] = decoder(kind)(data)
     except (ValueError, RecursionError) as error:
         text, _, at = str(error).partition(" - at `$")
         key = at.strip(".`") or kind.__name__
