@@ -18,14 +18,15 @@ from tiflow.sched.machine import Machine
 from tiflow.sched.state.cluster import FORMAT
 from tiflow.views.upgrade import pending_upgrade
 
+NEXT_FORMAT = FORMAT + 1  #: masters refuse a peer that is more than one format behind
 NEXT = (
-    ("sched/state/cluster.py", r"^FORMAT = (\d+)", "FORMAT = 99"),
+    ("sched/state/cluster.py", r"^FORMAT = (\d+)", f"FORMAT = {NEXT_FORMAT}"),
     ("spec/model.py", r"^OUTPUTS_MAX = .*", "OUTPUTS_MAX = 1_000"),
     ("spec/model.py", r"^from tiflow\.spec\.record import Record", "from tiflow.spec.record import Record, Since"),
     (
         "spec/model.py",
         r"^    open_files: ",
-        "    haste: Annotated[int, Since(99)] = 0\n    open_files: ",
+        f"    haste: Annotated[int, Since({NEXT_FORMAT})] = 0\n    open_files: ",
     ),
 )
 #: edits so that an action sets a field of the state that this release does not have
@@ -35,22 +36,28 @@ STATE = (
         r"^from tiflow\.spec\.record import Record",
         "from typing import Annotated\nfrom tiflow.spec.record import Record, Since",
     ),
-    ("sched/state/calls.py", r"^    retry_token: ", "    seen: Annotated[int, Since(99)] = 0\n    retry_token: "),
+    (
+        "sched/state/calls.py",
+        r"^    retry_token: ",
+        f"    seen: Annotated[int, Since({NEXT_FORMAT})] = 0\n    retry_token: ",
+    ),
     (
         "sched/actions/jobs.py",
         r"^        priority=options.priority,",
-        "        priority=options.priority,\n        seen=7 * (state.cluster_row.format == 99),",
+        f"        priority=options.priority,\n        seen=7 * (state.cluster_row.format == {NEXT_FORMAT}),",
     ),
 )
 APPLY = f"""
 import sys
 sys.path.append({str(REPOSITORY)!r})
+from msgspec.structs import replace
 from tests.unit.sched.support import Cluster
 from tiflow.sched.actions.admin.cluster import raise_format
 
 cluster = Cluster()
+cluster.run(lambda state: state.cluster.put(replace(state.cluster_row, format={FORMAT})))
 cluster.function()
-for format, id in ((1, "a"), (99, "b"))[: int(sys.argv[1])]:
+for format, id in (({FORMAT}, "a"), ({NEXT_FORMAT}, "b"))[: int(sys.argv[1])]:
     cluster.run(raise_format, format)
     cluster.start(id=id)
 assert [job.seen for job in cluster.state.calls.values()] == [0, 7][: int(sys.argv[1])]
@@ -129,9 +136,9 @@ def test_an_upgrade_is_finalized_only_when_all_masters_run_the_new_release(
     cluster.restart("m3")
     eventually(lambda: "finalize-upgrade`, or wait 23h59m" in cluster.cli("status", "-o", "wide").stdout, within_s=30)
 
-    eventually(lambda: "uses format 99" in cluster.cli("cluster", "finalize-upgrade").stdout)
+    eventually(lambda: f"uses format {NEXT_FORMAT}" in cluster.cli("cluster", "finalize-upgrade").stdout)
 
-    assert (leader_overview(client).format, client.admin.finalize_upgrade()) == (99, 99)
+    assert (leader_overview(client).format, client.admin.finalize_upgrade()) == (NEXT_FORMAT, NEXT_FORMAT)
     restart(cluster, "m3", "")
     assert cluster.wait_exit("m3") == 5
     assert re.search("upgrade it|needs a newer tiflow", cluster.log("m3").splitlines()[-1])
@@ -156,7 +163,7 @@ def test_a_downgrade_resets_the_time_until_finalization_but_a_restart_does_not(
     restart(cluster, "m1", "")
     cluster.wait_leader()
     assert [hours_left(30), hours_left(54)] == [24, 0]
-    eventually(lambda: leader_overview(cluster.client()).format == 99)
+    eventually(lambda: leader_overview(cluster.client()).format == NEXT_FORMAT)
 
 
 def refusal_to_finalize(client: tiflow.Client) -> str:
