@@ -14,7 +14,7 @@ from tiflow.views.records import EndedTasks, ExecutorInfo, JobInfo
 class TaskFile:
     """An output file of a task. `Job.files` lists them."""
 
-    __module__ = "tiflow.client.files"  # XX`
+    __module__ = "tiflow.client.files"  # see `tiflow.compat.pickled_names`
 
     index: int  #: index of the task
     attempt: int  #: number of the attempt that wrote the file
@@ -49,7 +49,7 @@ class TaskFile:
 class FileList(tuple[TaskFile, ...]):
     """The output files of a job, sorted by task."""
 
-    __module__ = "tiflow.client.files"  # XX`
+    __module__ = "tiflow.client.files"  # see `tiflow.compat.pickled_names`
 
     missing: tuple[str, ...] = ()  #: a message for each executor whose files are missing because it does not answer
 

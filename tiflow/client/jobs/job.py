@@ -92,7 +92,7 @@ class Job(HasFuture[R_co]):
         print(job.wait().state)
     """
 
-    __module__ = "tiflow.client.job"  # XX`
+    __module__ = "tiflow.client.job"  # see `tiflow.compat.pickled_names`
 
     _client: AnyClient = field(compare=False, repr=False)
     id: str  #: the job id, prefixed with `PROJECT:` if the job is not in the client's current project

@@ -16,7 +16,7 @@ FIELDS = {rule.keyword: name for name, rule in RULES.items() if rule.option}  #:
 class JobList(tuple[JobInfo, ...]):
     """A page of jobs, as a tuple of `JobInfo`."""
 
-    __module__ = "tiflow.client.job_list"  # XX`
+    __module__ = "tiflow.client.job_list"  # see `tiflow.compat.pickled_names`
 
     next: int = 0  #: value to pass as `before_uid` to get the next page; 0 on the last page
     warning: str = ""  #: why archived jobs are missing from the list; "" if the list is complete

@@ -40,7 +40,7 @@ POLL_S = 0.5
 class LogChunk(Struct, frozen=True):
     """A part of a task's output. It may end in the middle of a line."""
 
-    __module__ = "tiflow.client.logs"  # XX`
+    __module__ = "tiflow.client.logs"  # see `tiflow.compat.pickled_names`
 
     stream: str  #: either "stdout" or "stderr"
     data: bytes  #: output as it was written

@@ -23,7 +23,7 @@ from tiflow.spec.steps import WAIT_MS_MAX
 class PublishedValue:
     """A value with its origin, as ``Job.follow(name, details=True)`` yields it."""
 
-    __module__ = "tiflow.client.published"  # XX`
+    __module__ = "tiflow.client.published"  # see `tiflow.compat.pickled_names`
 
     value: Any  #: what was passed to `tiflow.publish`
     position: int  #: the number of earlier values with this name; pass ``position + 1`` as `start` to continue

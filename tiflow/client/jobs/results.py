@@ -65,7 +65,7 @@ def _threads_of_loops(executor: str) -> SharedThreads:
 class Result:
     """The outcome of a task."""
 
-    __module__ = "tiflow.client.results"  # XX`
+    __module__ = "tiflow.client.results"  # see `tiflow.compat.pickled_names`
 
     index: int  #: index of the task, and of its item
     value: Any  #: return value of the function, or output of a command with `result="stdout"`; None if there is none

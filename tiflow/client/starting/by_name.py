@@ -76,7 +76,7 @@ class NamedFunction:
         name: ``APP/FUNCTION``, or ``PROJECT:APP/FUNCTION``.
     """
 
-    __module__ = "tiflow.client.by_name"  # XX`
+    __module__ = "tiflow.client.by_name"  # see `tiflow.compat.pickled_names`
 
     _client: AnyClient = field(repr=False)
     name: str
