@@ -34,5 +34,5 @@ def check_ready(upgrade: UpgradeInfo) -> None:
     if found := obstacles(upgrade):
         raise FailedPrecondition(
             f"the upgrade cannot be finalized: {found}; start all masters and executors with the new release, "
-            "then try again"
+            "or wait until those that are stopped count as gone, then try again"
         )
