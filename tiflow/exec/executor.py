@@ -21,6 +21,7 @@ from tiflow.daemon.tasks import Scope, at_most
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.context import ExecutorContext
+from tiflow.exec.data import layout
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.copy_detection import installation, location
 from tiflow.exec.data.disk_monitor import DiskMonitor
@@ -319,7 +320,8 @@ class ExecutorProcess:
         async with at_most(left_s()):
             if self._early_handover is not None:
                 await self._early_handover
-            await self._blobs.holder.hand_over(lambda: session.is_open)
+            has_results = await asyncio.to_thread(layout.has_results, self._context.data_dir)
+            await self._blobs.holder.hand_over(lambda: session.is_open, has_results=has_results)
         async with at_most(min(left_s(), LEADER_WAIT_S_MAX)):
             await self._context.task_logs.flush(HANDOVER_S_MAX)
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
-from typing import BinaryIO, TypeAlias
+from typing import IO, BinaryIO, TypeAlias
 
 import structlog
 from msgspec.structs import replace
@@ -183,14 +183,23 @@ class Holder:
         open."""
         try:
             with self._open_result(result, key.blob.sha256) as file:
-                while not self.store.has(key):
-                    offset = self.store.offset(key)
-                    data = await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)
-                    if not data and not self.store.has(key):
-                        raise FileNotFoundError
-                    await self.store.write(key.project, [BlobPart(key.blob, offset, data)])
+                await self._write_from(file, key)
         except OSError:
             raise NotFound(f"{self.store.name} does not have this result") from None
+
+    async def add_file(self, file: IO[bytes], key: Key) -> None:
+        """Copy a file into the store, and report the blob."""
+        if await self.expect(key.project, [key.blob]):
+            await self._write_from(file, key)
+        await self._reported()
+
+    async def _write_from(self, file: IO[bytes], key: Key) -> None:
+        while not self.store.has(key):
+            offset = self.store.offset(key)
+            data = await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)
+            if not data and not self.store.has(key):
+                raise FileNotFoundError
+            await self.store.write(key.project, [BlobPart(key.blob, offset, data)])
 
     # ---- reports
 
@@ -217,9 +226,9 @@ class Holder:
                 wait_s = orders.interval_ms / 1e3 if is_busy else IDLE_S
                 await store.on_change.wait(wait_s)
 
-    async def hand_over(self, has_leader: Callable[[], bool]) -> None:
-        """Return when the blobs here are safe without this holder, or when there is no leader."""
-        self._is_leaving, self.awaited_copies = True, int(not self.store.is_empty)
+    async def hand_over(self, has_leader: Callable[[], bool], *, has_results: bool = False) -> None:
+        """Return when the blobs and results here are safe without this holder, or when there is no leader."""
+        self._is_leaving, self.awaited_copies = True, int(not self.store.is_empty or (has_results and has_leader()))
         until_s = 0.0
         try:
             while self.awaited_copies and (has_leader() or time.monotonic() < until_s):

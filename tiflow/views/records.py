@@ -231,7 +231,7 @@ class JobInfo(_NewerJobFields, frozen=True):
     unique: str = ""  #: value of the job's `unique` option
     repair: Repair | None = None  #: how the workflow continues; only set by `Job.retry` and `Job.upgrade`
     #: for a workflow, warnings about values that a replay cannot compare, about signals that it never received,
-    #: and about a cleanup that its `grace` has cut short
+    #: and about a cleanup that its `grace` has cut short. For a map, `Job.info` warns of results without a copy
     warnings: tuple[str, ...] = ()
     #: for a run of a schedule, its scheduled time in ISO 8601, with the UTC offset of the schedule
     scheduled_at: str = ""
@@ -351,6 +351,9 @@ class EndedTasks(Struct, frozen=True):
     #: a `model.Result` that holds the exception that each of the tasks raised; b"" if they did not raise
     exception: bytes = b""
     exit_code: int = 0  #: see `TaskFailed.exit_code`
+    has_copy: bool = False  #: whether the large results were copied to another machine
+
+    __added_fields__ = ("has_copy",)
 
 
 class JobUpdate(Struct, frozen=True):

@@ -298,6 +298,7 @@ def test_an_executor_that_stops_releases_tasks_that_run_longer_than_its_drain_ti
 def test_all_results_that_were_lost_with_an_executor_are_computed_again_at_once(new_cluster: NewCluster):
     cluster = new_cluster(executors=2, slots=1)
     client = cluster.client()
+    cluster.cli("project", "set", "default", "--data-max", "1", check=True)  # no room for copies
     job = start_map(client, "builtins:bytes", [1_000 + index for index in range(200)])
     job.wait(timeout=60)
     tasks = job.tasks(limit=200)

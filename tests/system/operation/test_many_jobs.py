@@ -119,7 +119,7 @@ from tests.system.security import probe; probe.install("step", 0.001)
 NOT_SENT = {"RaftTransfer", "ReadArchive", "Authenticate", "ShareToken", "WriteSecretKey", "ReadSecretKey"}
 NOT_SENT |= {"ReadMasterSettings", "ReplacePeer", "CopyBackup"}
 NOT_SENT |= {"GetAuthority", "AdmitMaster", "IssueCertificate", "RevokeCertificates"}  # these need TLS
-NOT_SENT |= {"ExpectBlobs", "PutBlobs", "CopyBlobs", "ReportBlobs"}  # these are part of KeepBlobs
+NOT_SENT |= {"ExpectBlobs", "PutBlobs", "CopyBlobs", "PackResults", "ReportBlobs"}  # only the cluster sends these
 NOT_SENT |= {"RefuseLease", "GetTrial", "JoinGang", "KeepResult"}  # only executors send them
 NOT_SENT |= {"ReadResult", "GetStepValue"}  # these need a result from an executor
 NOT_SENT |= {"GetStack", "Publish", "GetCheckpoint"}  # these need a running task

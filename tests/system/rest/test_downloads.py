@@ -24,7 +24,8 @@ SSE = {"accept": "text/event-stream"}
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     patches = {"m1": "from tiflow.master.api import read_relay; read_relay.STREAMS_MAX = 2"}
-    with Cluster(masters=1, executors=1, patches=patches, master_config={"metadata": {"retention": "1s"}}) as one:
+    config = {"metadata": {"retention": "1s"}, "data": {"quota": "1MiB"}}  # no room for copies of results
+    with Cluster(masters=1, executors=1, patches=patches, master_config=config) as one:
         yield one
 
 

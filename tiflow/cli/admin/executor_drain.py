@@ -48,8 +48,8 @@ def drain(
     An executor stays drained, even across restarts, until you use --undo. Draining it again can only shorten the
     deadline.
 
-    Large results, logs and output files stay on the executor. The command warns about jobs whose results exist only
-    there.
+    The results of started jobs are copied to other machines. Logs, output files, and the large results of `submit`
+    and `map` stay on the executor. The command warns about any jobs whose results exist only there.
 
     \b
     Examples:
@@ -150,7 +150,7 @@ def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
     is_complete = not (jobs.next or jobs.warning)
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for id, row in _rows(client, jobs):
-        if row.executor in names and row.results:
+        if row.executor in names and row.results and not row.has_copy:
             for one in decode_results(row.results):
                 if isinstance(one, KeptResult) and not (one.url or one.is_blob):
                     counts[names[row.executor]][id] += 1

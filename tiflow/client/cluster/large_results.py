@@ -1,7 +1,7 @@
 """Fetches large results, which are kept on the executors or in a shared store, and not in the log.
 
-If a result of a running job is lost, its task runs again. Reading never changes an ended job: the reader gets an
-error instead, unless it explicitly asked for the task to run again.
+The results of a started map also have a copy on another machine. If a result of a running job is lost, its task runs
+again. Reading never changes an ended job: the reader gets an error instead, unless it has asked for a new run.
 """
 
 from __future__ import annotations
@@ -18,7 +18,16 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from tiflow.base import shared_store
 from tiflow.base.startup import Deferred
 from tiflow.base.threads import WAIT_S_MAX
-from tiflow.errors import MASK, FailedPrecondition, NotFound, Rejected, TiflowError, Unavailable, escape
+from tiflow.errors import (
+    MASK,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    Rejected,
+    TiflowError,
+    Unavailable,
+    escape,
+)
 from tiflow.rpc.api.blobs import ReadResult
 from tiflow.rpc.api.cluster import GetResultStore
 from tiflow.rpc.api.executors import ListExecutors
@@ -28,7 +37,7 @@ from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
-from tiflow.spec.model import KeptResult
+from tiflow.spec.model import KeptResult, decode_results
 from tiflow.views.records import EndedTasks, ExecutorInfo
 
 if TYPE_CHECKING:
@@ -40,6 +49,7 @@ log = logging.getLogger(__name__)
 
 FETCH_S_MAX = 60.0  #: time limit for a result whose executor is alive but does not return it
 COPIES_S_MAX = 10.0  #: how long to wait for restarting machines that hold the copies of a durable result
+COPY_READERS, COPIES_AHEAD_MAX = 8, 10_000
 DAMAGED_MAX = 3  #: after this many damaged transfers, the executor's copy counts as damaged, and the result as lost
 
 
@@ -86,6 +96,10 @@ class Fetcher:
         self._is_retry = is_retry
         self.job_has_ended = False  #: as far as the caller knows; then the masters need not be told of a loss
         self._warned: set[str] = set()  #: executors whose lost results were logged
+        self._failed: set[str] = set()  #: executors whose results had to be read from their copies
+        #: by row and task, the results that have arrived together with an earlier one of their row
+        self._copies: dict[tuple[int, int], bytes] = {}
+        self._copy_locks = [threading.Lock() for _ in range(COPY_READERS)]
         self._gone: set[str] = set()  #: executors that were gone when the masters were last asked
         #: the executor that read the store when this process could not
         self._store_reader: ExecutorInfo | None = None
@@ -117,6 +131,8 @@ class Fetcher:
             self._from_store if kept.file.url else self._from_executor
         )
         address, damaged = kept.row.address, 0
+        if kept.row.executor in self._failed and (copy := self._from_copy(kept)):
+            return copy
         if kept.row.executor in self._gone:  # trying all routes takes seconds, and many results may be lost
             address = ""
         while not stop.is_set():
@@ -132,6 +148,8 @@ class Fetcher:
             if isinstance(found, bytes):
                 return found
             if not kept.file.url:
+                if copy := self._from_copy(kept):
+                    return copy
                 executor = self._executor(kept.row.executor)
                 if executor is None or executor.state == "gone":
                     problem = executor_is_away(executor.name if executor else kept.row.executor)
@@ -176,6 +194,34 @@ class Fetcher:
                 return None
         if hashlib.sha256(data).hexdigest() != kept.file.sha256:
             raise Unavailable(f"the result of job {self._job_id} has arrived damaged; read it again")
+        return bytes(data)
+
+    def _from_copy(self, kept: StoredResult) -> bytes:
+        """Return a result of a map from its copy on another machine, or b"" if there is none."""
+        row, size_bytes = kept.row, kept.file.size_bytes
+        if kept.file.url or row.error or self._run_again:
+            return b""
+        with self._copy_locks[row.row % COPY_READERS]:  # one request brings the results of a whole row
+            data = self._copies.pop((row.row, kept.task), b"") or self._read_copy(kept)
+        if hashlib.sha256(data[:size_bytes]).hexdigest() != kept.file.sha256:
+            return b""
+        self._failed.add(row.executor)
+        return data[:size_bytes]
+
+    def _read_copy(self, kept: StoredResult) -> bytes:
+        row, data = kept.row, bytearray()
+        with suppress(InvalidArgument):  # from masters that make no copies
+            while len(data) < kept.file.size_bytes:
+                request = ReadResult(self._job_id, self._uid, row.row, len(data), kept.task)
+                if not (part := self._masters.call(request, wait=self._wait)):
+                    return b""
+                data += part
+        start = 0
+        for task, result in enumerate(decode_results(row.results)[kept.task - row.start :], kept.task):
+            if isinstance(result, KeptResult) and not result.url and start + result.size_bytes <= len(data):
+                if start and len(self._copies) < COPIES_AHEAD_MAX:
+                    self._copies[row.row, task] = bytes(data[start : start + result.size_bytes])
+                start += result.size_bytes
         return bytes(data)
 
     def _from_executor(self, kept: StoredResult, address: str) -> bytes | str:
@@ -263,7 +309,9 @@ class Fetcher:
             self._gone.discard(uid)
         return found
 
-    def _lost(self, kept: StoredResult) -> str | None:
+    def _lost(self, kept: StoredResult) -> Fetched:
+        if copy := self._from_copy(kept):
+            return copy
         place = "the shared store" if kept.file.url else "its executor"
         return self._rerun(kept, lost_for_good(place), missing=True)
 

@@ -160,7 +160,7 @@ class Job(HasFuture[R_co]):
         """Yield the value of each task as soon as it is available, with `for` or `async for`.
 
         If a task has no value, the iterator raises the same error as `result`. While the job is running, a result
-        that is lost with its executor is recomputed. After the job has ended, a lost result is an error.
+        that is lost is recomputed. After the job has ended, a result that has also lost its copy is an error.
 
         Args:
             ordered: Yield the values in task order. With False, yield them in the order in which the tasks finish.

@@ -157,6 +157,14 @@ def new_files(sandbox: str, index: int, attempt: int) -> str:
     return _inside(sandbox, f"files.{index}.{attempt}")
 
 
+def has_results(data_dir: str) -> bool:
+    try:
+        with os.scandir(f"{data_dir}/results") as entries:
+            return any(entries)
+    except OSError:
+        return False
+
+
 def result_path(data_dir: str, job_uid: int, index: int, attempt: int, exception: str = "") -> str:
     """Return the path of a stored result or exception.
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from tempfile import TemporaryFile
 from typing import Any, BinaryIO, NoReturn
 
 import grpc
@@ -18,16 +19,26 @@ from tiflow.errors import InvalidArgument, NoSpace, TiflowError, Unavailable
 from tiflow.exec.agent.actions import Assignment
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import layout, output_files
+from tiflow.exec.data.result_packs import write_pack
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare.step import doing
 from tiflow.exec.worker.loading.pages import MemoryPages
 from tiflow.rpc.api import codec
-from tiflow.rpc.api.blobs import CopyBlobs, ExpectBlobs, FindBlobs, IsHolderDown, PutBlobs, ReadBlobs, WriteBlobs
+from tiflow.rpc.api.blobs import (
+    CopyBlobs,
+    ExpectBlobs,
+    FindBlobs,
+    IsHolderDown,
+    PackResults,
+    PutBlobs,
+    ReadBlobs,
+    WriteBlobs,
+)
 from tiflow.rpc.api.request import Request
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, STALLED_S, Key, ResultFile, Route
 from tiflow.spec.data.items import check_values
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import Command
+from tiflow.spec.model import Blob, Command
 from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
 from tiflow.store.local import Store
@@ -70,6 +81,7 @@ class ExecutorBlobs:
             ReadBlobs: self.holder.read_blobs,
             PutBlobs: self.holder.put_blobs,
             CopyBlobs: self.holder.copy_blobs,
+            PackResults: self._pack_results,
         }
 
         async def serve(request: Request[Any], context: Any) -> Any:
@@ -85,6 +97,12 @@ class ExecutorBlobs:
         return {
             Key(task.project, one.blob) for task in self._agent.leases.assignments() for one in task.spec.attachments
         }
+
+    async def _pack_results(self, request: PackResults) -> Blob:
+        with await asyncio.to_thread(lambda: TemporaryFile(dir=self._data_dir)) as file:
+            pack = await asyncio.to_thread(write_pack, file, self._data_dir, request.job_uid, request.results)
+            await self.holder.add_file(file, Key(request.project, pack))
+        return pack
 
     def _open_result(self, result: ResultFile, sha256: str) -> BinaryIO:
         task = self._data_dir, result.job_uid, result.index, result.attempt

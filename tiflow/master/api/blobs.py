@@ -26,7 +26,7 @@ from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.blobs.replicator import BlobReplicator
 from tiflow.master.context import Context
 from tiflow.master.translation import payloads
-from tiflow.master.views.results import result_at
+from tiflow.master.views.results import copy_at, only_on_executor, result_at
 from tiflow.rpc.api.blobs import (
     CopyBlobs,
     ExpectBlobs,
@@ -35,6 +35,7 @@ from tiflow.rpc.api.blobs import (
     IsHolderDown,
     KeepBlobs,
     KeepResult,
+    PackResults,
     PutBlobs,
     ReadBlobs,
     ReadResult,
@@ -47,7 +48,7 @@ from tiflow.sched.state.calls import Call, Code, Kind, Outcome
 from tiflow.sched.state.state import State
 from tiflow.security.principal import CALLER, EXECUTOR, Caller
 from tiflow.spec.data.blobs import BLOBS_PER_REQUEST, BlobPart, BlobPinStatus, Key, Orders, Route, Sources
-from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.model import DEFAULT_PROJECT, Blob
 from tiflow.store.holder import READ_S_MAX, Holder
 
 T = TypeVar("T")
@@ -191,6 +192,8 @@ class BlobService:
 
     async def read_result(self, request: ReadResult, caller: Caller) -> bytes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)
+        if request.index is not None:
+            return await self._read_copy(state, job, request)
         outcome = _outcome_in_row(state, job, request.row)
         if outcome is None or not outcome.blobs:
             raise NotFound(f"result row {request.row} of job {request.id} has no result that other machines keep")
@@ -200,6 +203,18 @@ class BlobService:
             raise PermissionDenied(f"{caller.principal} may not read exceptions; the role {CALLER} is required")
         with suppress(NotFound):
             return await self.read_part(Key(job.request.project, outcome.blobs[0]), request.offset)
+        return b""
+
+    async def _read_copy(self, state: State, job: Call, request: ReadResult) -> bytes:
+        result, copy = result_at(state, job.uid, request.row), copy_at(state, job.uid, request.row)
+        sizes = {index: kept.size_bytes for index, kept in only_on_executor(result).items()} if result else {}
+        if copy is None or request.index not in sizes:
+            return b""
+        start = sum(size for index, size in sizes.items() if index < request.index) + request.offset
+        left_bytes = sum(sizes.values()) - start
+        if left_bytes > 0:
+            with suppress(NotFound):
+                return (await self.read_part(Key(job.request.project, copy.pack), copy.offset + start))[:left_bytes]
         return b""
 
     async def renew_pins(self, request: RenewPins, caller: Caller) -> Sequence[str]:
@@ -302,6 +317,9 @@ class BlobService:
 
     async def copy_blobs(self, request: CopyBlobs, caller: Caller) -> None:
         await self._holder.copy_blobs(request)
+
+    async def pack_results(self, request: PackResults, caller: Caller) -> Blob:
+        raise NotFound("a master has no results of tasks")
 
     async def _relay(self, request: HolderRequest[T]) -> T:
         executor = self._context.state.executors.get(request.holder)

@@ -222,6 +222,7 @@ class Services:
             blobs.ExpectBlobs: self.blobs.expect_blobs,
             blobs.PutBlobs: self.blobs.put_blobs,
             blobs.CopyBlobs: self.blobs.copy_blobs,
+            blobs.PackResults: self.blobs.pack_results,
             read_relay.ReadExecutor: self.read_relay.read_executor,
             read_relay.ReadKeptLog: self.read_relay.read_kept_log,
             access.GetCaller: self.tokens.get_caller,

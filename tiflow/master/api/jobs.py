@@ -23,6 +23,7 @@ from tiflow.master.api.watch import Watch, quiet_s
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.audit import ANY
 from tiflow.master.auth.redaction import check_may_search, shown_job, shown_spec
+from tiflow.master.blobs.result_copies import LACKS_COPIES
 from tiflow.master.context import Context, check_job_id, job_not_found
 from tiflow.master.executors.session import preparations
 from tiflow.master.monitoring.wait_reasons import WaitReason, WaitReasons, explanations
@@ -159,6 +160,9 @@ class JobService:
             data_bytes=views.data_bytes(state, job),
             warn_after_ms=options_of(state, job).warn_after_ms,
         )
+        leader = self._context.reading_leader
+        if job.kind is Kind.MAP and leader is not None and leader.result_copies.lacks_copies(state, job):
+            info = replace(info, warnings=(*info.warnings, LACKS_COPIES))
         failure = failure_of(info)
         if failure is not None:
             info = replace(info, acknowledged=with_acknowledgement(self._context.state, failure).acknowledged)

@@ -6,18 +6,17 @@ from msgspec import Struct
 
 from tiflow.base import terminal
 from tiflow.master.translation import blobs, payloads
-from tiflow.master.translation.outcomes import decode_result
-from tiflow.master.views.results import present_ranges, results_from
+from tiflow.master.views.results import ranges_only_on_executor, results_from
 from tiflow.meta.archive_file import ArchivePage
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.machine import rows_of_job
 from tiflow.sched.state.access import AccessToken
-from tiflow.sched.state.calls import Call, Code, Kind
+from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.security.principal import JOIN
 from tiflow.security.tls import fingerprints
 from tiflow.spec.data.blobs import Key, Use
-from tiflow.spec.model import DAY_MS, Blob, KeptResult
+from tiflow.spec.model import DAY_MS, Blob
 
 _KEYS_REMEDY = "restore with --keys DIR, where DIR/secret-keys and DIR/tls are copies from an old master"
 
@@ -240,16 +239,5 @@ def _of_map(state: State, job: Call) -> Iterator[BackupProblem]:
 def _tasks_with_data_on_executors(state: State, job: Call) -> int:
     if payloads.task_spec_of(state, job).outputs:
         return state.maps[job.uid].succeeded
-    count = 0
-    for row, result in results_from(state, job.uid, 0):
-        if result.outcome.code is not Code.SUCCEEDED or not any(map(_is_only_on_executor, result.outcome.values)):
-            continue
-        for start, stop in present_ranges(state, job, result, row):
-            values = result.outcome.values[start - result.position : stop - result.position]
-            count += sum(map(_is_only_on_executor, values))
-    return count
-
-
-def _is_only_on_executor(value: bytes) -> bool:
-    result = decode_result(value)
-    return isinstance(result, KeptResult) and not (result.url or result.is_blob)
+    rows = results_from(state, job.uid, 0)
+    return sum(len(ranges_only_on_executor(state, job, result, row)) for row, result in rows)

@@ -18,6 +18,7 @@ each source of references marks the blobs that it has changed as dirty, and a sw
     deletion.py     decides which blobs are deleted: unused blobs, and spare blobs when a quota or a disk is full
     census.py       counts the blobs that are lost or have too few copies, for the status and the metrics
     for_backup.py   reads the blobs that a backup needs
+    result_copies.py  turns the large results of maps into blobs, before these maps succeed
     replicator.py   the leader's loop: passes values on, orders copies, and tells holders to remove unused blobs
 
 The requests of clients and holders are handled in `tiflow.master.api.blobs`.

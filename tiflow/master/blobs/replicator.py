@@ -96,6 +96,7 @@ class BlobReplicator:
         self._unsafe = UnsafeGroups(self.catalog)
         self._swept_s = 0.0  #: when the last sweep began that knew the holders
         self.transfers = Transfers()
+        self.awaited_results: Callable[[str], int] = lambda holder: 0  #: see `ResultCopier.awaited_rows`
         self._calls, self._pushes = Scope("blob copies"), Scope("blob pushes")
         #: by holder: until when it gets no copies of at least some size, and why
         self._failures: dict[str, tuple[float, int, TiflowError]] = {}
@@ -269,6 +270,8 @@ class BlobReplicator:
 
         While copying is failing, spare blobs are not counted, and an executor waits only for the blobs whose last
         copy it holds."""
+        if rows := self.awaited_results(holder):
+            return rows
         catalog, places = self.catalog, self.places()
         inventory = catalog.inventories.get(holder)
         if not (catalog.entries or self._has_references):

@@ -3,6 +3,7 @@
 from typing import Annotated
 
 from msgspec import Meta, convert, msgpack
+from msgspec.structs import replace
 
 from tiflow.base.counting import array_length
 from tiflow.master.replica.disk_reserve import ends_work
@@ -15,7 +16,8 @@ from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.data import log_ends
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.retries import FAILURES, FREE_FAULTS
-from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Outcome
+from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Kind, Outcome
+from tiflow.sched.state.parts import ResultCopy
 from tiflow.sched.state.state import State
 from tiflow.spec.causes import Cause
 from tiflow.spec.data.logs import LogEnd
@@ -29,6 +31,8 @@ from tiflow.spec.model import (
     TIMEOUT_MS_MAX,
     BatchResult,
     Blob,
+    KeptResult,
+    decode_results,
 )
 
 EXCEPTION_BYTES_MAX = 2 * COLLECTED_INLINE_BYTES_MAX + 4 * KEPT_TEXT_CHARS_MAX
@@ -65,6 +69,8 @@ def record_event(state: State, *, executor: str, incarnation: int, event: pb.Tas
 
     if event.cause == Cause.SUCCEEDED:
         outcome: Outcome | None = _success(event, count)
+        if call.kind is Kind.ITEMS and outcome is not None and outcome.values:
+            _await_copies(state, state.calls[call.owner], event)
     elif event.cause == Cause.STARTED:
         outcome = None
     elif event.cause in _CODES:
@@ -135,6 +141,15 @@ def _success(event: pb.TaskEvent, count: int) -> Outcome:
             Code.EXECUTOR_FAULT, message=cut(f"its executor reported results that cannot be read: {error}")
         )
     return Outcome(Code.SUCCEEDED, values, blobs)
+
+
+def _await_copies(state: State, owner: Call, event: pb.TaskEvent) -> None:
+    """Keep a started map from succeeding while some of its results are only on one executor."""
+    progress = state.maps[owner.uid]
+    if progress.awaits_copies or not owner.request.id or state.cluster_row.format < ResultCopy.since:
+        return
+    if any(type(kept) is KeptResult and not (kept.url or kept.is_blob) for kept in decode_results(event.results)):
+        state.maps.put(replace(progress, awaits_copies=True))
 
 
 def _outcome_of(state: State, call: Call, event: pb.TaskEvent) -> Outcome:

@@ -16,6 +16,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.auth.secret_store import SecretStore
 from tiflow.master.blobs.replicator import BlobReplicator
+from tiflow.master.blobs.result_copies import ResultCopier
 from tiflow.master.executors.dispatch import Dispatcher
 from tiflow.master.executors.lease_renewal import ExecutorLeases
 from tiflow.master.executors.registration import Registration
@@ -77,6 +78,8 @@ class Leader:
         term.watched, term.awaited_ends = self.watchers.waiting, self.clients.awaited
         self.blobs = BlobReplicator(replica, term.sessions, archive, self.leases.table.postponed)
         term.listeners.append(self.blobs.needs.rows.follow)
+        self.result_copies = ResultCopier(term, self.blobs, replica.channels)
+        self.blobs.awaited_results = self.result_copies.awaited_rows
         self.progress = ProgressTracker(replica.machine, self.watchers)
         self.items = ItemReader(term, replica.channels)
         self._item_supplier = ItemSupplier(term, self.items)
@@ -126,6 +129,7 @@ class Leader:
         self.leases.table.begin_term(self._machine.state, asyncio.get_running_loop().time())
         async with self.term.tasks:
             self._machine.listeners.append(self._follow)
+            self.result_copies.begin_term()
             self._proposer.start_scheduling(self.conditions, self._grants_from_ms())
             try:
                 await first(*self._loops())
@@ -157,6 +161,8 @@ class Leader:
                 listener(applied)
             except Exception:  # the other parts must still see the entry
                 log.exception("listener_failed", throttle=repr(listener))
+        if "maps" in applied.changes:
+            self.result_copies.follow(applied)
         if "schedules" in applied.changes:
             self._item_supplier.follow(applied)
         if "secrets" in applied.changes:

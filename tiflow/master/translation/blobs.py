@@ -24,7 +24,7 @@ def of_part(table: str, row: Any) -> tuple[Blob, ...]:
     """Return the blobs of a row of one of PART_TABLES."""
     blobs: tuple[Blob, ...] = ()
     if table == "pages":
-        blobs = row.blobs
+        blobs = row.blobs + tuple(copy.pack for copy in row.copies)
     elif row.outcome is not None:
         blobs = row.outcome.blobs
     return blobs
@@ -60,9 +60,10 @@ def uses_of_call(call: Call, use: Use) -> Iterator[tuple[Blob, Use]]:
 def uses_of_part(table: str, row: Any, use: Use) -> Iterator[tuple[Blob, Use]]:
     """Yield the blobs in a row of one of PART_TABLES, each with the reason to keep it. `use` is the job's reason."""
     if table == "pages":
-        use = max(use, Use.RESULT)
-    for blob in of_part(table, row):
-        yield blob, use
+        yield from ((blob, max(use, Use.RESULT)) for blob in row.blobs)
+        yield from ((copy.pack, Use.SPARE) for copy in row.copies)  # so they never cause a refusal
+    else:
+        yield from ((blob, use) for blob in of_part(table, row))
 
 
 def uses_of_rows(rows: Rows, use: Use) -> dict[Blob, Use]:

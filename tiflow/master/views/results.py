@@ -14,7 +14,7 @@ from tiflow.base import bitsets
 from tiflow.master.translation.outcomes import TASK_FAILURES, decode_result, error_text, exception_of, results_of
 from tiflow.sched.actions.data import results
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
-from tiflow.sched.state.parts import CHUNK_ITEMS, ResultRange
+from tiflow.sched.state.parts import CHUNK_ITEMS, ResultCopy, ResultRange
 from tiflow.sched.state.state import State
 from tiflow.spec.model import KeptResult
 from tiflow.views.records import EndedTasks
@@ -115,19 +115,31 @@ def lost_ranges(state: State, job: Call, row: int, index: int, others_from: int 
     if others_from is None:
         return ranges
     for number, result in islice(results_from(state, job.uid, others_from), ROWS_PER_UPDATE):
-        if result.outcome.code is not Code.SUCCEEDED or not result.attempts or not result.outcome.values:
-            continue
-        if result.attempts[-1].executor != lost.attempts[-1].executor:
-            continue
-        for start, stop in present_ranges(state, job, result, number):
-            values = result.outcome.values[start - result.position : stop - result.position]
-            ranges += [(item, item + 1) for item, value in enumerate(values, start) if _is_only_on_executor(value)]
+        if result.attempts and result.attempts[-1].executor == lost.attempts[-1].executor:
+            has_copy = copy_at(state, job.uid, number) is not None  # a reader finds out whether that is lost too
+            ranges += [] if has_copy else ranges_only_on_executor(state, job, result, number)
     return bitsets.merged(ranges)[:ROWS_PER_UPDATE]
 
 
-def _is_only_on_executor(value: bytes) -> bool:
-    result = decode_result(value)
-    return isinstance(result, KeptResult) and not result.url and not result.is_blob
+def only_on_executor(result: ResultRange) -> dict[int, KeptResult]:
+    """Return the results that are neither in their row, nor blobs, nor in a shared store, by their items."""
+    if result.outcome.code is not Code.SUCCEEDED or not result.attempts:
+        return {}
+    values = enumerate(map(decode_result, result.outcome.values), result.position)
+    return {item: kept for item, kept in values if isinstance(kept, KeptResult) and not (kept.url or kept.is_blob)}
+
+
+def ranges_only_on_executor(state: State, job: Call, result: ResultRange, row: int) -> list[tuple[int, int]]:
+    """Return the items of `only_on_executor` that no rerun has replaced, as one range each."""
+    items = only_on_executor(result)
+    present = present_ranges(state, job, result, row) if items else []
+    return [(item, item + 1) for start, stop in present for item in range(start, stop) if item in items]
+
+
+def copy_at(state: State, uid: int, row: int) -> ResultCopy | None:
+    number, position = divmod(row, ROWS_PER_PAGE)
+    page = state.pages.get((uid, number))
+    return next((copy for copy in page.copies if copy.position == position), None) if page else None
 
 
 # ---- which results still count
@@ -242,6 +254,7 @@ def _ended(state: State, job: Call, result: ResultRange, row: int, start: int, s
         attempt=attempt.number,
         outcome=name,
         exit_code=outcome.real_exit_code,
+        has_copy=copy_at(state, job.uid, row) is not None,
         executor=attempt.executor,
         ended_at_ms=attempt.ended_at_ms,
         error=error,

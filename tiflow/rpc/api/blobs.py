@@ -64,6 +64,8 @@ class ReadResult(Request[bytes], frozen=True):
     uid: Count
     row: Count
     offset: Offset = 0
+    #: For a map, the task from whose result `offset` counts. The reply continues with the next results of the row.
+    index: Count | None = None
 
 
 class RenewPins(Request[tuple[str, ...]], frozen=True):
@@ -163,6 +165,15 @@ class PutBlobs(HolderRequest[None], frozen=True):
     right = MASTERS_ONLY
     if_unanswered = SAFE
     parts: Annotated[tuple[BlobPart, ...], Meta(max_length=BLOBS_PER_REQUEST)]
+
+
+class PackResults(HolderRequest[Blob], frozen=True):
+    """Let an executor join results of a job into one blob, and return that once the leader has been told."""
+
+    right = MASTERS_ONLY
+    if_unanswered = SAFE
+    job_uid: Count
+    results: tuple[tuple[Count, Count, Blob], ...]  #: each with the index and the attempt of its task
 
 
 class CopyBlobs(HolderRequest[None], frozen=True):

@@ -101,6 +101,8 @@ def end_if_done(state: State, owner: Call) -> None:
         progress = state.maps[owner.uid]
         if owner.phase in HELD_BACK and not progress.canceled:  # a map without items waits like any other
             return
+        if progress.awaits_copies and owner.stop is None and progress.succeeded == progress.count:
+            return
         if owner.stop is None or progress.succeeded == progress.count:
             calls.end(state, owner, _outcome_of(progress))
             return

@@ -5,11 +5,12 @@ its project, so that its size can be charged without looking at the call.
 """
 
 from enum import IntEnum
+from typing import Annotated, ClassVar
 
 from tiflow.sched.state.calls import Outcome, PastAttempt
 from tiflow.spec.data.logs import StreamEnd
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 from tiflow.spec.steps import Renewal, StepSpec
 
 CHUNK_ITEMS = 4_096
@@ -55,6 +56,11 @@ class Map(Record, frozen=True):
     #: the error of the first item since the newest retry whose process was killed; see `Outcome.was_killed`
     first_kill: str = ""
 
+    # These fields are about the results that are too large for the log; see `master.blobs.result_copies`.
+    awaits_copies: Annotated[bool, Since(5)] = False  #: if true, the map does not succeed yet
+    has_copies: Annotated[bool, Since(5)] = False
+    lacks_copies: Annotated[bool, Since(5)] = False  #: whether the leader has given up on some of them
+
     @property
     def unfinished(self) -> int:
         return self.count - self.succeeded - self.failed - self.canceled
@@ -81,6 +87,15 @@ class ResultRange(Record, frozen=True, array_like=True):
     items: bytes = b""  #: of a submitted call that has failed, as a msgpack array; b"" if they are too large
 
 
+class ResultCopy(Record, frozen=True, array_like=True):
+    """Where a blob has the large results of one `ResultRange`, which follow each other there."""
+
+    since: ClassVar[int] = 5
+    position: int  #: in `Page.results`
+    pack: Blob
+    offset: int
+
+
 class Page(Record, frozen=True):
     """A part of the results of a map, in the order in which they arrived. Only the last page of a map grows."""
 
@@ -91,6 +106,7 @@ class Page(Record, frozen=True):
     start: int = 0  #: the items of all results are within [start, stop)
     stop: int = 0
     project: str = DEFAULT_PROJECT
+    copies: Annotated[tuple[ResultCopy, ...], Since(5)] = ()
 
 
 class Input(Record, frozen=True):

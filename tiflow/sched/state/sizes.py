@@ -67,5 +67,5 @@ def chunk_bytes(chunk: Chunk) -> int:
 
 
 def page_bytes(page: Page) -> int:
-    size = ROW_BYTES + RECORD_BYTES * len(page.blobs)
+    size = ROW_BYTES + RECORD_BYTES * (len(page.blobs) + len(page.copies))
     return size + VALUE_BYTES * len(page.results) + sum(map(len, page.results))

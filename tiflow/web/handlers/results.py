@@ -172,24 +172,37 @@ async def _kept(call: RouteRequest, job: JobInfo, row: EndedTasks, index: int, k
             data = await _copy(call, job, row, kept)
             if not data:
                 return "away", _NULL
-        elif row.address:
-            data = await _fetch(call, row.executor, "FetchResult", task, kept)
-        else:
+        elif not (data := await _original_or_copy(call, job, row, task, kept)):
             return "away", _NULL
     except NotFound:
         return "lost", _NULL
     return await call.master.compute(partial(as_json, data), call.by)
 
 
-async def _copy(call: RouteRequest, job: JobInfo, row: EndedTasks, kept: KeptResult) -> bytes:
+async def _original_or_copy(
+    call: RouteRequest, job: JobInfo, row: EndedTasks, task: pb.FetchRequest, kept: KeptResult
+) -> bytes:
+    try:
+        if row.address:
+            return await _fetch(call, row.executor, "FetchResult", task, kept)
+    except (NotFound, Unavailable):
+        if row.has_copy and (data := await _copy(call, job, row, kept, task.index)):
+            return data
+        raise
+    return await _copy(call, job, row, kept, task.index) if row.has_copy else b""
+
+
+async def _copy(
+    call: RouteRequest, job: JobInfo, row: EndedTasks, kept: KeptResult, index: int | None = None
+) -> bytes:
     """Return a durable result, or b"" if no running machine has a copy."""
     data = b""
     while len(data) < kept.size_bytes:
-        part = await call.ask(ReadResult(job.id, job.uid, row.row, len(data)))
+        part = await call.ask(ReadResult(job.id, job.uid, row.row, len(data), index))
         if not part:
             return b""
         data += part
-    return data
+    return data[: kept.size_bytes]
 
 
 async def _stored(call: RouteRequest, row: EndedTasks, task: pb.FetchRequest, kept: KeptResult) -> bytes:

@@ -67,6 +67,7 @@ WRITES = {
     "ExpectBlobs",
     "PutBlobs",
     "CopyBlobs",
+    "PackResults",
     "FinalizeUpgrade",
     "HoldCluster",
     "PauseJob",
