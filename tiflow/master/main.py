@@ -273,6 +273,7 @@ def bounds_of(config: MasterConfig) -> Bounds:
         memory_bytes_max=memory_bytes,
         project_memory_bytes=int(memory_bytes * config.security.project_share),
         project_data_bytes=config.data.quota.bytes,
+        archive_bytes_max=config.archive.size_max.bytes,
         ended_kept_ms=config.metadata.retention.ms,
     )
 

@@ -4,7 +4,8 @@ Jobs are stored in the same form in two places:
 
 - Each master has the *archive*, a SQLite file with the ended jobs that have left the replicated state
   (`archive_file`, `archive_schema`). Masters copy the archive from each other, and into backups, in pages.
-  `archive_expiry` chooses the jobs that leave the archive, and `archive_blobs` tells the leader about their blobs.
+  `archive_expiry` chooses the jobs that leave the archive, in the order of `archive_ranks`. `archive_blobs` tells the
+  leader about their blobs.
 - The optional *metadata database*, usually MySQL, is a mirror (`tables`). It contains every job, running or ended,
   but without results and steps. It keeps jobs for longer than the masters do.
 

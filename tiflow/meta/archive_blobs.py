@@ -2,12 +2,13 @@
 
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
 from sys import intern
 from typing import Any, NamedTuple
 
+from tiflow.meta.archive_ranks import IS_PROMISED
 from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.job_records import Written, decode_blobs
 from tiflow.meta.records import JobRecord
@@ -16,9 +17,12 @@ from tiflow.spec.data.blobs import Key, Use
 from tiflow.spec.model import Blob, Millis
 
 PAGE_ROWS = 1_000
+#: The use of a promised job's result in a feed. No archived job has this use for another reason.
+PROMISED_RESULT = Use.ACTIVE
 
-_JOB_KEY = "project, sha256, size_bytes, use, uid"
-_OF_JOBS = f"SELECT {_JOB_KEY}, ended_at_ms FROM job_blobs"
+_JOB_KEY = "job_blobs.project, sha256, size_bytes, use, job_blobs.uid"
+_TIMES = f"job_blobs.ended_at_ms, CASE WHEN {IS_PROMISED} THEN kept_until_ms END"
+_OF_JOBS = f"SELECT {_JOB_KEY}, {_TIMES} FROM job_blobs LEFT JOIN jobs USING (uid)"
 _OF_CODE = "SELECT digest, use, ended_at_ms, project, blobs FROM code_uses NATURAL JOIN job_code"
 _USES = tuple(Use)
 
@@ -62,7 +66,7 @@ class BlobFeed:
             rows = connection.execute(query, [*self._last_row, PAGE_ROWS]).fetchall()
             self.changes += _of_jobs(rows, 1)
             if len(rows) == PAGE_ROWS:
-                self._last_row = rows[-1][:-1]
+                self._last_row = rows[-1][:-2]
                 return
             self._has_all_rows = True
         query = f"{_OF_CODE} WHERE (digest, use) > (?, ?) ORDER BY digest, use LIMIT ?"
@@ -85,7 +89,7 @@ class BlobFeed:
         self.changes += sorted(changes, key=attrgetter("sign"), reverse=True)
 
     def _was_read(self, row: tuple[Any, ...]) -> bool:
-        return self._has_all_rows or row[:-1] <= self._last_row
+        return self._has_all_rows or row[:-2] <= self._last_row
 
     def _add_code(self, rows: Iterable[Any]) -> list[BlobChange]:
         changes = []
@@ -97,10 +101,15 @@ class BlobFeed:
 
 
 def _of_jobs(rows: Iterable[Any], sign: int) -> list[BlobChange]:
-    return [
-        BlobChange(Key(intern(project), Blob(sha256, size_bytes)), _USES[use], ended_at_ms, sign)
-        for project, sha256, size_bytes, use, _, ended_at_ms in rows
-    ]
+    changes = []
+    for project, sha256, size_bytes, number, _, at_ms, promised_until_ms in rows:
+        use = _USES[number]
+        if promised_until_ms and use is Use.RESULT:
+            use = PROMISED_RESULT
+        elif promised_until_ms and use is Use.SPARE:  # it outlasts `data.keep`, but can still be evicted
+            at_ms = promised_until_ms
+        changes.append(BlobChange(Key(intern(project), Blob(sha256, size_bytes)), use, at_ms, sign))
+    return changes
 
 
 def _of_code(code: _Code, use: int, ended_at_ms: Millis, sign: int) -> list[BlobChange]:
@@ -127,17 +136,17 @@ class BlobFeeds:
                 self.close()  # it is unknown whether the transaction was committed
                 raise
 
-    @contextmanager
-    def noting(self, connection: ArchiveConnection, records: Sequence[JobRecord], written: Written) -> Iterator[None]:
-        """Report how the block changes `job_blobs` and `code_uses` for these records. Use it within `transaction`."""
+    def rows_of(self, connection: ArchiveConnection, uids: Collection[int]) -> list[Any]:
+        """Return the blobs of some jobs, if any feed needs them."""
+        return select_in(connection, f"{_OF_JOBS} WHERE job_blobs.uid IN {{keys}}", uids) if self._feeds else []
+
+    def note_write(
+        self, connection: ArchiveConnection, records: Sequence[JobRecord], written: Written, old_rows: list[Any]
+    ) -> None:
+        """Report a write within `transaction`. `old_rows` is what `rows_of` has returned for its jobs before it."""
         if not self._feeds:
-            yield
             return
-        of_jobs = f"{_OF_JOBS} WHERE uid IN {{keys}}"
-        uids = {record.uid for record in records if record.blobs}
-        old_rows = select_in(connection, of_jobs, uids.union(written.replaced))
-        yield
-        new_rows = select_in(connection, of_jobs, uids)
+        new_rows = self.rows_of(connection, {record.uid for record in records if record.blobs})
         digests = {record.job.code for record in records if record.job is not None}
         code_rows = select_in(connection, f"{_OF_CODE} WHERE digest IN {{keys}}", digests)
         for feed in self._feeds:

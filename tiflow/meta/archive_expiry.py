@@ -3,13 +3,12 @@
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
 from contextlib import ExitStack, closing
-from heapq import merge
 from itertools import chain, islice
-from operator import attrgetter
 from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from tiflow.meta import archive_ranks
 from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.queries import ARCHIVED_JOB
 from tiflow.meta.records import ArchivedJob
@@ -30,8 +29,9 @@ class _Candidate(NamedTuple):
     job: ArchivedJob
     project: str
     code: str
-    ended_at_ms: Millis
     archived_bytes: int
+    rank: int
+    ended_at_ms: Millis
 
 
 class Expiry:
@@ -39,6 +39,7 @@ class Expiry:
 
     def __init__(self, connection: ArchiveConnection, cursors: ExitStack, kept: Container[int], limit: int) -> None:
         self.chosen: dict[int, ArchivedJob] = {}  #: by uid
+        self.freed_ids: dict[int, Millis] = {}  #: by uid, the end of each job with a chosen id that expires early
         self._connection = connection
         self._cursors = cursors
         self._kept = kept
@@ -48,15 +49,20 @@ class Expiry:
 
     def add_overdue(self, now_ms: Millis, keep: Keep) -> None:
         order = "kept_until_ms, state, ended_at_ms"
-        queues = [self._candidates("kept_until_ms BETWEEN 1 AND ?", [now_ms], order)]
+        queues = [self._candidates("jobs WHERE kept_until_ms BETWEEN 1 AND ?", [now_ms], order)]
         for state in TERMINAL:
             keep_ms = keep.succeeded_ms if state == "succeeded" else keep.failed_ms
-            is_old = "kept_until_ms = 0 AND state = ? AND ended_at_ms < ?"
+            is_old = "jobs WHERE kept_until_ms = 0 AND state = ? AND ended_at_ms < ?"
             queues.append(self._candidates(is_old, [state, now_ms - keep_ms], order))
         for candidate in islice(chain(*queues), self._limit):
             self._add(candidate)
 
     def add_largest(self, size_bytes_max: int) -> None:
+        room_bytes = size_bytes_max
+        for project, (size_bytes, _) in archive_ranks.promised(self._connection).items():
+            self._sizes[project] -= size_bytes
+            room_bytes -= size_bytes
+        size_bytes_max = max(room_bytes, size_bytes_max // 4)  # promised jobs may have exceeded their shares
         queues: dict[str, Iterator[_Candidate]] = {}
         while self._sizes and len(self.chosen) < self._limit and self._sizes.total() > size_bytes_max:
             ((project, _),) = self._sizes.most_common(1)
@@ -66,24 +72,26 @@ class Expiry:
             if candidate is None:
                 return
             self._add(candidate)
+            if candidate.rank >= archive_ranks.CHOSEN_ID:
+                self.freed_ids[candidate.job.uid] = candidate.ended_at_ms
 
     def _queue_of(self, project: str) -> Iterator[_Candidate]:
-        canceled, failed, succeeded = (
-            self._candidates("project = ? AND state = ?", [project, state], "ended_at_ms") for state in TERMINAL
-        )
-        return chain(succeeded, merge(canceled, failed, key=attrgetter("ended_at_ms")))
+        source = "job_ranks CROSS JOIN jobs USING (project, uid) WHERE job_ranks.project = ? AND rank < ?"
+        return self._candidates(source, [project, archive_ranks.PROMISED], "rank, at_ms", "rank")
 
-    def _candidates(self, condition: str, parameters: Sequence[Any], order: str) -> Iterator[_Candidate]:
-        columns = f"project, code, ended_at_ms, archived_bytes, {ARCHIVED_JOB}"
-        rows = self._connection.execute(f"SELECT {columns} FROM jobs WHERE {condition} ORDER BY {order}", parameters)
+    def _candidates(
+        self, source: str, parameters: Sequence[Any], order: str, rank: str = "0"
+    ) -> Iterator[_Candidate]:
+        columns = f"project, code, archived_bytes, {rank}, ended_at_ms, {ARCHIVED_JOB}"
+        rows = self._connection.execute(f"SELECT {columns} FROM {source} ORDER BY {order}", parameters)
         self._cursors.enter_context(closing(rows))
-        for project, code, ended_at_ms, archived_bytes, *values in rows:
-            job = ArchivedJob(*values)
+        for row in rows:
+            job = ArchivedJob(*row[5:])
             if job.uid not in self._kept and job.uid not in self.chosen:
-                yield _Candidate(job, project, code, ended_at_ms, archived_bytes)
+                yield _Candidate(job, *row[:5])
 
     def _add(self, candidate: _Candidate) -> None:
-        job, project, code, _, archived_bytes = candidate
+        job, project, code, archived_bytes, _, _ = candidate
         self.chosen[job.uid] = job
         self._sizes[project] -= archived_bytes
         if code not in self._users:

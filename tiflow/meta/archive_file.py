@@ -20,13 +20,13 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from tiflow.errors import Unavailable
-from tiflow.meta import archive_schema, job_terms
+from tiflow.meta import archive_ranks, archive_schema, job_terms
 from tiflow.meta.archive_blobs import BlobFeed, BlobFeeds
 from tiflow.meta.archive_expiry import Expiry, Keep
 from tiflow.meta.archive_schema import ArchiveConnection
 from tiflow.meta.job_records import PAGE_JOBS, Written, read_records, write_records
 from tiflow.meta.queries import MirrorReader
-from tiflow.meta.records import ArchivedJob, JobRecord
+from tiflow.meta.records import JobRecord
 from tiflow.meta.sql import SqlConnection, delete_in, names, reason, scalar, select_in, write_rows
 from tiflow.spec.data.blobs import Use
 from tiflow.spec.model import Blob, Millis
@@ -93,6 +93,7 @@ class ArchiveFile:
         self.path = directory.resolve() / FILE_NAME
         self._idle: list[ArchiveConnection] = []  #: open connections that no thread is using
         self._has_tables = False
+        self.is_ranked = False  #: whether the last write has left `archive_ranks` complete
         self._sweep: _Sweep | None = None  #: a restart leaves the rest to the next move of the horizon
         self._feeds = BlobFeeds()
         self.history = MirrorReader(self._reading)
@@ -112,10 +113,11 @@ class ArchiveFile:
         with self._feeds.transaction(), self._transaction("BEGIN IMMEDIATE") as connection:
             old = _extent(connection)
             unindexed = _last_unindexed(connection, old.position)
+            old_blobs = self._feeds.rows_of(connection, {record.uid for record in records})
             written = write_records(connection, records)
-            with self._feeds.noting(connection, records, written):
-                _write_blobs(connection, records, written)
-                _write_code_uses(connection, records, written)
+            _write_blobs(connection, records, written)
+            _write_code_uses(connection, records, written)
+            self._feeds.note_write(connection, records, written, old_blobs)
             write_rows(connection, "changes", ("number", "uid", "is_deleted"), changes)
             horizon = max(old.horizon, page.horizon, (page.to // HORIZON_STEP - 1) * HORIZON_STEP)
             if horizon > old.horizon:
@@ -129,19 +131,21 @@ class ArchiveFile:
             connection.execute("DELETE FROM extent")
             write_rows(connection, "extent", Extent.__struct_fields__, [astuple(new)])
             job_terms.note_progress(connection, new.position, unindexed)
-        self.history.is_indexed = not unindexed
+            is_ranked = archive_ranks.catch_up(connection, new.position, len(changes))
+        self.history.is_indexed, self.is_ranked = not unindexed, is_ranked
         return new
 
     def index_old_jobs(self) -> bool:
-        """Add a few of the jobs that the search index lacks. Return whether it is complete. This is a write."""
+        """Add a few of the jobs that the search index or the ranks lack. Return whether both are complete."""
         with self._transaction("BEGIN IMMEDIATE") as connection:
             position = _extent(connection).position
             unindexed = _last_unindexed(connection, position)
             if unindexed:
                 unindexed = job_terms.index_old_jobs(connection, unindexed)
                 job_terms.note_progress(connection, position, unindexed)
-        self.history.is_indexed = not unindexed
-        return not unindexed
+            is_ranked = archive_ranks.catch_up(connection, position)
+        self.history.is_indexed, self.is_ranked = not unindexed, is_ranked
+        return is_ranked and not unindexed
 
     def read(self, after: int, until: int) -> ArchivePage:
         """Return the first page of the changes between two positions, both of which this archive has reached."""
@@ -174,20 +178,23 @@ class ArchiveFile:
             with self._feeds.transaction(feed), self._transaction() as connection:
                 feed.read_page(connection)
 
-    def expirable(
-        self, now_ms: Millis, keep: Keep, size_bytes_max: int, kept: Container[int], limit: int
-    ) -> list[ArchivedJob]:
-        """Return up to `limit` jobs that should expire. Jobs in `kept` are skipped.
+    def promised(self) -> dict[str, tuple[int, int]]:
+        with self._transaction() as connection:
+            return archive_ranks.promised(connection)
+
+    def expirable(self, now_ms: Millis, keep: Keep, size_bytes_max: int, kept: Container[int], limit: int) -> Expiry:
+        """Choose up to `limit` jobs that should expire. Jobs in `kept` are skipped.
 
         Jobs whose retention time has passed come first. Then, while the remaining jobs exceed `size_bytes_max`, the
-        largest project loses a job, preferably a succeeded one. So no project can reduce another project's history
-        below an equal share. Within each class, the job that ended first expires first.
+        largest project loses its oldest job of the lowest rank. So no project can reduce another project's history
+        below an equal share of the room that the promised jobs leave.
         """
         with self._transaction() as connection, ExitStack() as cursors:
             expiry = Expiry(connection, cursors, kept, limit)
             expiry.add_overdue(now_ms, keep)
-            expiry.add_largest(size_bytes_max)
-        return list(expiry.chosen.values())
+            if archive_ranks.position(connection) == _extent(connection).position:
+                expiry.add_largest(size_bytes_max)
+        return expiry
 
     def set_aside(self) -> None:
         """Rename the file, and begin an empty archive."""

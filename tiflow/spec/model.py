@@ -60,6 +60,8 @@ DAY_MS = DAY_S * 1_000
 CLIENT_TTL_MS_MAX = DAY_MS
 TIMEOUT_MS_MAX = 30 * DAY_MS
 KEEP_MS_MAX = 3_650 * DAY_MS
+#: A job with a longer `keep` is *promised*. This is not the setting `archive.keep`, so no setting revokes a promise.
+ORDINARY_KEEP_MS_MAX = 7 * DAY_MS
 DELAY_MS_MAX = 3_650 * DAY_MS
 START_AT_MS_MAX = 253_402_214_400_000  #: the last day of the year 9999, after which Python has no dates
 UNIQUE_CHARS_MAX = 256

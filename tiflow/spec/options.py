@@ -249,7 +249,8 @@ class Options(TypedDict, total=False):
     #: run regardless of failures.
     max_failures: int | None
     #: How long the job is kept after it ends, as a duration. The default comes from the masters' settings: normally 7
-    #: days after a success and 30 days after a failure.
+    #: days after a success and 30 days after a failure. More than 7 days is a promise: the job never expires early,
+    #: and its result keeps two copies. A start is refused while the project's share for such jobs is full.
     keep: Duration | None
     #: A URL to notify, or a task, workflow, command or job to run, when the job has failed after its last retry. By
     #: default, nothing happens. A task or a workflow receives a `tiflow.types.JobEnd`, which has the arguments of the

@@ -14,6 +14,7 @@ from shlex import quote
 from msgspec.structs import replace
 
 from tiflow.base.addresses import is_local_address
+from tiflow.base.terminal import span
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.health import diagnose, leader_of, master_warnings
 from tiflow.views.overview import Alert, ClusterOverview, Health, Problem, SimilarFailures
@@ -110,6 +111,12 @@ def _storage(overview: ClusterOverview) -> Iterator[Alert]:
     if database.archive_error:
         text = f"the archive of the leader has an error: {database.archive_error}"
         yield Alert(WARNING, "archive", text, "tiflow status -o wide")
+    if database.ids_kept_ms is not None:
+        text = (
+            f"the archive is full, so jobs with chosen ids expire after only {span(database.ids_kept_ms / 1_000)}, "
+            "and a repeated id then runs again; raise [archive] size-max, or give such jobs a `keep` above 7 days"
+        )
+        yield Alert(WARNING, "archive", text, "tiflow status -o wide", subject="the size of the archive")
     if database.state == "unavailable":
         text = f"the metadata database is down; jobs run, but none expire from the masters: {database.error}"
         yield Alert(WARNING, "metadata", text.removesuffix(": "), "tiflow status -o wide")

@@ -689,8 +689,10 @@ class MetadataInfo(Struct, frozen=True):
     backup_error: str = ""  #: why the last scheduled backup failed
     backup_file: str = ""  #: path or URL of the newest scheduled backup
     backup_masters: tuple[str, ...] = ()  #: addresses of the masters that have that file; empty for a URL
+    #: if jobs with chosen ids have expired early in the last day, how long the archive has kept the last one
+    ids_kept_ms: Millis | None = None
 
-    __added_fields__ = ("backup_file", "backup_masters")
+    __added_fields__ = ("backup_file", "backup_masters", "ids_kept_ms")
 
     @property
     def has_backlog(self) -> bool:

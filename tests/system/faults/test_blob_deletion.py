@@ -82,7 +82,7 @@ def test_only_the_history_that_owns_a_blob_removes_it(new_cluster: NewCluster, t
 
 
 def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_path, monkeypatch):
-    config = BLOB_CONFIG | {"metadata": {"retention": "0s"}}
+    config = BLOB_CONFIG | {"metadata": {"retention": "0s"}, "archive": {"keep": "30d"}}
     cluster = new_cluster(masters=1, executors=1, master_config=config)
     client, gate = cluster.client(), tmp_path / "gate"
     for name, value in cluster.client_environment().items():
@@ -99,7 +99,7 @@ def test_the_archive_decides_how_long_data_stays(new_cluster: NewCluster, tmp_pa
         return bytes(2 * size)
 
     with tiflow.connect():
-        order.options(id="order", keep="30d").start()
+        order.options(id="order").start()
     assert client.job("order").wait(timeout=LONG_S).state == "failed"
     other = start_map(client, len, [DATA]).id
     eventually(lambda: leader_overview(client).archived == 2, LONG_S)

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from tiflow.meta import job_terms
+from tiflow.meta import archive_ranks, job_terms
 from tiflow.meta.archive_file import ArchivePage
 from tiflow.meta.records import JobRecord, JobRow
 
@@ -25,5 +25,9 @@ def append(archive, *records):
 
 @contextmanager
 def older_release() -> Iterator[None]:
-    with patch.object(job_terms, "replace_jobs"), patch.object(job_terms, "note_progress"):
+    with (
+        patch.object(job_terms, "replace_jobs"),
+        patch.object(job_terms, "note_progress"),
+        patch.object(archive_ranks, "catch_up", return_value=False),
+    ):
         yield

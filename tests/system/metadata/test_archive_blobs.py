@@ -25,7 +25,8 @@ def random_record(draw):
     if draw.random() < 0.3:
         return JobRecord(uid)
     blobs = tuple((blob, draw.choice([Use.SPARE, Use.RESULT])) for blob in draw.sample(BLOBS, draw.randrange(4)))
-    return replace(record(uid, draw.choice(["succeeded", "failed"]), code=draw.choice(CODES)), blobs=blobs)
+    one = record(uid, draw.choice(["succeeded", "failed"]), code=draw.choice(CODES))
+    return replace(one, job=replace(one.job, kept_until_ms=draw.choice([0, 1 << 40])), blobs=blobs)
 
 
 def references(archive, feed):

@@ -43,7 +43,7 @@ def test_old_jobs_expire_first_then_succeeded_jobs_then_the_others(tmp_path):
         append(archive, record(1, "failed"), record(2, "canceled"), record(3), record(4, "failed"), record(5))
 
         def expirable(ended_before_ms, size_bytes_max, kept=(), limit=9):
-            return [job.uid for job in archive.expirable(ended_before_ms, Keep(0, 0), size_bytes_max, kept, limit)]
+            return list(archive.expirable(ended_before_ms, Keep(0, 0), size_bytes_max, kept, limit).chosen)
 
         assert expirable(0, 500) == []
         assert expirable(3, 500) == expirable(3, 300) == [2, 1]
@@ -67,7 +67,7 @@ def test_failed_jobs_stay_longer_and_the_keep_of_a_job_wins(tmp_path):
         append(archive, with_keep(4, "failed", 20), with_keep(5, "succeeded", 2_000))
 
         def expired(now_ms):
-            return sorted(job.uid for job in archive.expirable(now_ms, Keep(100, 1_000), 500, (), 9))
+            return sorted(archive.expirable(now_ms, Keep(100, 1_000), 500, (), 9).chosen)
 
         assert [expired(now_ms) for now_ms in (19, 20, 102, 1_004)] == [[], [4], [1, 4], [1, 2, 3, 4]]
         assert expired(2_000) == [1, 2, 3, 4, 5]
@@ -78,10 +78,10 @@ def test_a_project_does_not_expire_the_history_of_a_smaller_one(tmp_path):
         append(archive, record(1), record(2), record(3, project="quiet"))
         append(archive, *(record(uid, "failed", "busy") for uid in range(4, 10)))
 
-        assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, (), 9)] == [4, 5, 6, 7]
-        assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, range(4, 10), 9)] == []
+        assert list(archive.expirable(0, Keep(0, 0), 500, (), 9).chosen) == [4, 5, 6, 7]
+        assert list(archive.expirable(0, Keep(0, 0), 500, range(4, 10), 9).chosen) == []
         append(archive, *(JobRecord(uid, is_deleted=True) for uid in range(4, 10)))
-        assert [job.uid for job in archive.expirable(0, Keep(0, 0), 200, (), 9)] == [1]
+        assert list(archive.expirable(0, Keep(0, 0), 200, (), 9).chosen) == [1]
 
 
 def test_each_write_drops_only_a_few_old_changes(tmp_path, monkeypatch):
@@ -124,7 +124,7 @@ def test_code_is_stored_counted_and_sent_once_and_leaves_with_its_last_job(tmp_p
         assert [one.code for _, one in page.changes] == [code, None, None]
         assert copy.write(page) == archive.extent()
         assert blobs_of(copy) == blobs_of(archive) == [(key, Use.SPARE, 1), (key, Use.RETRY, 2)]
-        assert [job.uid for job in archive.expirable(0, Keep(0, 0), 500, (), 9)] == [1, 2]
+        assert list(archive.expirable(0, Keep(0, 0), 500, (), 9).chosen) == [1, 2]
         assert append(archive, JobRecord(1)).size_bytes == 1_200
         assert append(archive, JobRecord(2)).size_bytes == 100
         assert blobs_of(archive) == []
@@ -137,6 +137,8 @@ def test_no_query_reads_all_jobs(tmp_path):
             connection.execute(FILL)
             connection.execute("INSERT INTO project_sizes VALUES ('p', ?)", (JOBS,))
             connection.execute("DELETE FROM term_index")
+            connection.execute("INSERT INTO changes SELECT uid + 1, uid, 0 FROM jobs")
+            connection.execute("UPDATE extent SET position = ?", (JOBS + 1,))
         while not archive.index_old_jobs():
             pass
         instructions: list[None] = []
@@ -154,8 +156,8 @@ def test_no_query_reads_all_jobs(tmp_path):
         assert archive.history.find("job-7").uid == 7
         assert archive.history.changes([7]) == {7: 7}
         assert archive.deletions(0, 9) == []
-        assert [job.uid for job in archive.expirable(3, Keep(0, 0), JOBS, (), 9)] == [1, 2]
-        assert [job.uid for job in archive.expirable(0, Keep(0, 0), JOBS - 2, (), 9)] == [1, 2]
+        assert list(archive.expirable(3, Keep(0, 0), JOBS, (), 9).chosen) == [1, 2]
+        assert list(archive.expirable(0, Keep(0, 0), JOBS - 2, (), 9).chosen) == [1, 2]
 
         assert 0 < len(instructions) < JOBS
 

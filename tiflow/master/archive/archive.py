@@ -117,6 +117,8 @@ class Archive:
         retention: Retention,
     ) -> None:
         self.mirror = mirror
+        #: when a job with a chosen id last expired early in this term, and how long after its end
+        self.freed_id_ms: tuple[Millis, Millis] = 0, 0
         self._machine = machine
         self._proposer = proposer
         self._copy = copy
@@ -394,6 +396,8 @@ class Archive:
     async def expire_once(self) -> int:
         """Expire the next jobs that are due, and return their number. Raises TiflowError."""
         retention = self._retention
+        if self.has_jobs:
+            self._machine.state.promised = await self._copy.read(ArchiveFile.promised, is_urgent=False)
         if not self.has_jobs or not retention.trusts_clock():
             return 0
         query = partial(
@@ -405,13 +409,18 @@ class Archive:
             limit=REMOVED_AT_ONCE,
         )
         with self._removing() as removal:
-            due = await self._copy.read(query, is_urgent=False)
+            expiry = await self._copy.read(query, is_urgent=False)
+            due = list(expiry.chosen.values())
             if due and self.mirror is not None:
                 due = await self.mirror.confirm(due)
             async with self._expiring:
                 if not due or self._backups:
                     return 0
-                return await self._proposer.propose(removal.run, due, "expire", are_counted=True)
+                expired = await self._proposer.propose(removal.run, due, "expire", are_counted=True)
+        if expired and (ends_ms := [expiry.freed_ids[job.uid] for job in due if job.uid in expiry.freed_ids]):
+            now_ms = self._proposer.wall_ms()
+            self.freed_id_ms = now_ms, now_ms - max(ends_ms)
+        return expired
 
 
 class _Needed:

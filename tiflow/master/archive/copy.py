@@ -197,9 +197,10 @@ class ArchiveCopy(ExternalState):
                 advanced.set()
 
     async def _index_until_work(self) -> None:
-        """Complete the search index while there are no changes to write. Until then, searches are only slower."""
-        loop = asyncio.get_running_loop()
-        while self.position and not self._file.history.is_indexed and not self._work.is_set():
+        """Complete the search index and the ranks while there are no changes to write. Until then, searches are
+        slower, and no job expires early."""
+        loop, file = asyncio.get_running_loop(), self._file
+        while self.position and not (file.history.is_indexed and file.is_ranked) and not self._work.is_set():
             if loop.time() >= self._index_at_s:
                 self._index_at_s = await self._index_slice() + loop.time()
             with suppress(TimeoutError):

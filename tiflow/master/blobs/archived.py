@@ -4,7 +4,7 @@ A new leader reads the blobs of the archive once, a few pages in each sweep. Aft
 one of its jobs is archived or removed, when `data.keep` has passed, or when newer results displace it.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,7 +14,7 @@ from tiflow.master.archive.archive import Archive
 from tiflow.master.blobs.catalog import BlobId, Catalog, CatalogEntry
 from tiflow.master.blobs.uses import UNUSED, Need, UseCounts, counted
 from tiflow.master.replica.replica import Replica
-from tiflow.meta.archive_blobs import BlobChange, BlobFeed
+from tiflow.meta.archive_blobs import PROMISED_RESULT, BlobChange, BlobFeed
 from tiflow.sched.actions.quotas import data_quota
 from tiflow.sched.state.sorted_set import SortedSet
 from tiflow.spec.data.blobs import Use
@@ -28,8 +28,8 @@ _AFTER_ALL_MS = 1 << 50
 class _Results:
     """The archived results of a project, ordered by the end of their jobs.
 
-    The newest results are *recent*, up to half of the quota. Older results are kept like the data of failed jobs,
-    because otherwise the history of a busy project would fill its quota.
+    The newest results are *recent*, up to what the results of promised jobs leave of half of the quota. Older results
+    are kept like the data of failed jobs, because otherwise the history of a busy project would fill its quota.
     """
 
     def __init__(self) -> None:
@@ -76,6 +76,7 @@ class ArchivedBlobs:
         self._feed = BlobFeed()
         self._is_closed = False
         self._results: defaultdict[str, _Results] = defaultdict(_Results)  #: by project
+        self._promised_bytes = Counter[str]()  #: by project
         #: the uses that `data.keep` limits, as tuples of the end of the job, the key and the use
         self._limited: SortedSet[tuple[Any, ...]] = SortedSet()
         self._expired_ms = 0  #: `data.keep` has passed for the jobs that ended up to this time
@@ -110,7 +111,9 @@ class ArchivedBlobs:
         need = UNUSED
         for count in entry.archived:
             use, ended_at_ms = count.use, count.ended_at_ms
-            if use is Use.RESULT:
+            if use is PROMISED_RESULT:
+                use = Use.RESULT
+            elif use is Use.RESULT:
                 if not self._results[entry.project].is_recent((ended_at_ms, entry.id)):
                     use = Use.RETRY
             elif ended_at_ms <= self._expired_ms:
@@ -140,7 +143,9 @@ class ArchivedBlobs:
 
     def _index(self, entry: CatalogEntry, sign: int) -> None:
         for count in entry.archived:
-            if count.use is Use.RESULT:
+            if count.use is PROMISED_RESULT:
+                self._promised_bytes[entry.project] += sign * entry.size_bytes
+            elif count.use is Use.RESULT:
                 self._results[entry.project].update((count.ended_at_ms, entry.id), sign)
             else:
                 self._limited.update((count.ended_at_ms, entry.id, int(count.use)), sign)
@@ -158,7 +163,8 @@ class ArchivedBlobs:
     def _displaced(self) -> Iterator[BlobId]:
         for project, results in list(self._results.items()):
             if results.all.size:
-                yield from results.fit(data_quota(self._replica.state, project) // 2)
+                half_bytes = data_quota(self._replica.state, project) // 2
+                yield from results.fit(half_bytes - self._promised_bytes[project])
             else:
                 del self._results[project]
 

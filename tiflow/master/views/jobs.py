@@ -503,7 +503,7 @@ def check_task(state: State, job: Call, index: int) -> None:
 
 
 class _PackedInfo(JobInfo, frozen=True, omit_defaults=True):
-    pass
+    has_id_of_step: bool = False  #: whether the id is `StepSpec.child_id`, which `meta.archive_ranks` cannot tell
 
 
 class _PackedCounts(TaskCounts, frozen=True, omit_defaults=True):
@@ -512,7 +512,8 @@ class _PackedCounts(TaskCounts, frozen=True, omit_defaults=True):
 
 def pack_info(state: State, job: Call, info: JobInfo) -> bytes:
     """Encode the result of `job_info` for the archive. Empty fields are left out, which halves its size."""
-    packed = _PackedInfo(**asdict(listed_info(state, job, info)))
+    has_id_of_step = bool(job.request.key) and job.request.id.endswith(f"-{job.request.key[:16]}")
+    packed = _PackedInfo(**asdict(listed_info(state, job, info)), has_id_of_step=has_id_of_step)
     return msgpack.encode(replace(packed, tasks=_PackedCounts(*astuple(info.tasks))))
 
 

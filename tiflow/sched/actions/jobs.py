@@ -12,7 +12,7 @@ from tiflow.sched.actions.duplicates.repeated_starts import Token, check_not_for
 from tiflow.sched.actions.duplicates.unique_jobs import join_or_make_way
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import find_template, handlers_above, options_of
-from tiflow.sched.actions.quotas import Level, check_quota, is_only_call
+from tiflow.sched.actions.quotas import Level, check_promise, check_quota, is_only_call
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import ENDED, Call, CallRequest, Kind
 from tiflow.sched.state.cluster import Receipt, Template
@@ -21,7 +21,7 @@ from tiflow.sched.state.parts import WHOLE, Chore, Map, Work, WorkflowRow
 from tiflow.sched.state.state import State
 from tiflow.spec.gangs import GANG_TASKS_MAX
 from tiflow.spec.idempotency_keys import derive_key, id_is_taken
-from tiflow.spec.model import Millis
+from tiflow.spec.model import ORDINARY_KEEP_MS_MAX, Millis
 from tiflow.spec.rules import is_generated_id
 
 _RECEIPT_STEP_MS = 1_000  #: receipts expire at multiples of this time, so most starts need not move a timer
@@ -127,6 +127,8 @@ def create(
 
     jobs = items = 0
     is_counted = level not in (Level.RUNNING, Level.DONE)
+    if is_counted and request.id and options.keep_ms and options.keep_ms > ORDINARY_KEEP_MS_MAX:
+        check_promise(state, request.project, options.keep_ms)
     if level is Level.ADDED and is_only_call(state, call):
         is_counted = False
     if is_counted and request.id:

@@ -18,13 +18,13 @@ from enum import IntEnum
 
 from msgspec.structs import replace
 
-from tiflow.base.terminal import size
+from tiflow.base.terminal import size, span
 from tiflow.errors import ResourceExhausted
 from tiflow.sched.actions.lookup import find_project
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Project
 from tiflow.sched.state.state import State
-from tiflow.spec.model import DEFAULT_PROJECT
+from tiflow.spec.model import DEFAULT_PROJECT, Millis
 
 #: The reserve of jobs and of tasks is as large as their quota, and at least this large.
 RESERVE_MIN = 100
@@ -143,6 +143,30 @@ def level_of_start(earlier: int) -> Level:
     if earlier < RESERVED_STARTS_MAX:
         return Level.RESERVE
     return Level.ADDED
+
+
+def check_promise(state: State, name: str, keep_ms: Millis) -> None:
+    """Raise QuotaExceeded if a project has filled its share for jobs that never expire early.
+
+    Such jobs may fill half of the archive. A further quarter is divided evenly, so no project can use up the share
+    of another.
+    """
+    size_bytes, result_bytes = state.promised.get(name, (0, 0))
+    others_bytes = sum(one for one, _ in state.promised.values()) - size_bytes
+    projects = len(state.projects) + (DEFAULT_PROJECT not in state.projects)
+    archive_bytes = state.bounds.archive_bytes_max
+    share_bytes = max(archive_bytes // 2 - others_bytes, archive_bytes // 4 // projects)
+    raise_quota = f"the quota with `tiflow project set {name} --data-max SIZE`"
+    for used_bytes, max_bytes, place, remedy in (
+        (size_bytes, share_bytes, "the archive", "[archive] size-max of the masters"),
+        (result_bytes, data_quota(state, name) // 4, "its data quota", raise_quota),
+    ):
+        if used_bytes > max_bytes:
+            raise QuotaExceeded(
+                f"keep = {span(keep_ms / 1_000)}: the jobs of project {name} with a `keep` above 7 days fill "
+                f"{size(used_bytes)} of {place}, and their share is {size(max_bytes)}; shorten `keep`, delete some "
+                f"of these jobs, or raise {remedy}"
+            )
 
 
 def check_code_quota(state: State, name: str, memory_bytes: int) -> None:

@@ -401,6 +401,7 @@ class Bounds(Struct, frozen=True):
     memory_bytes_max: int = 4 << 30  #: of all projects together
     project_memory_bytes: int = 512 << 20  #: the default quota of each project except `default`
     project_data_bytes: int = 8 << 30  #: the default quota of each project for blobs
+    archive_bytes_max: int = 4 << 30
     slice_rows: int = 100  #: rows that one slice of a chore handles
     ended_jobs_max: int = 10_000  #: with more ended jobs in the state, the oldest are archived early
     ended_kept_ms: Millis = 300_000  #: how long an ended job normally stays in the state

@@ -76,6 +76,8 @@ class State:
             code sees only committed rows.
         is_expired: Whether the state contains only one job, which was read from the metadata database, and
             therefore has no results and no steps.
+        promised: By project, the size of the archived jobs with a long `keep`, and of their large results. It is not
+            replicated: the leader reads it from its archive.
     """
 
     def __init__(self, bounds: Bounds) -> None:
@@ -84,6 +86,7 @@ class State:
         self.next_uid = 1
         self.clock = Clock()
         self.is_expired = False
+        self.promised: dict[str, tuple[int, int]] = {}
         self.undo_log: list[Write] = []
         self.tables: dict[str, Table[Any, Any]] = {}
 

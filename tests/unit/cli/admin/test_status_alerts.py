@@ -28,6 +28,10 @@ MANY = SimilarFailures("", "default", "a/f", "", "why", 0, count=7, is_lower_bou
         ({"metadata": MetadataInfo("available", behind=10_001)}, "has a backlog of 10,001 changes"),
         ({"metadata": MetadataInfo("available", refused=1)}, "has rejected 1 of the jobs"),
         ({"metadata": MetadataInfo(archive_error="disk full")}, "warning the archive of the leader has an error"),
+        (
+            {"metadata": MetadataInfo(ids_kept_ms=5_000)},
+            "warning the archive is full, so jobs with chosen ids expire",
+        ),
         ({"metadata": MetadataInfo(backup_error="no space")}, "warning the last backup failed: no space"),
         ({"format": 4}, "info upgrade to format 5, not finalized tiflow cluster finalize-upgrade"),
         ({"hold": HoldInfo(9, unconfirmed=("e1",))}, "9 s without a leader; not confirmed by e1"),

@@ -80,10 +80,12 @@ class StorageService:
         # nothing brings lost jobs back, so their loss needs attention for only as long as a failure does
         is_loss_recent = self._context.clocks.own.now_ms() - self._copy.noted_at_ms < DAY_MS
         loss = self._copy.note if is_loss_recent else ""
+        freed_at_ms, kept_ms = self.archive.freed_id_ms
         status = {
             "archive_bytes": self._copy.size_bytes,
             "archive_bytes_max": self._retention.archive_bytes_max,
             "archive_error": self._copy.error or loss,
+            "ids_kept_ms": kept_ms if self._proposer.wall_ms() - freed_at_ms < DAY_MS else None,
             "backup_at_ms": self.backups.last.at_ms,
             "backup_error": self.backups.last.error,
             "backup_file": self.backups.last.file,
