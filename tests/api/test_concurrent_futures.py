@@ -815,18 +815,78 @@ def test_a_thread_that_a_call_leaves_keeps_its_globals(cluster: Cluster, tmp_pat
     assert run_python(cluster, "-c", script) == "done\n"
 
 
-@pytest.mark.parametrize(
-    ("name", "value", "words"),
-    [("dice", random.Random(), "same random numbers"), ("dispatch_table", copyreg.dispatch_table, "copyreg use")],
-)
-def test_a_global_whose_copy_misleads_gets_a_warning(
-    pool: ClusterExecutor, monkeypatch, name: str, value, words: str
-):
+def test_a_global_whose_copy_misleads_gets_a_warning(pool: ClusterExecutor, monkeypatch):
     main = vars(sys.modules["__main__"])
-    monkeypatch.setitem(main, name, value)
+    monkeypatch.setitem(main, "dispatch_table", copyreg.dispatch_table)
 
-    with pytest.warns(RuntimeWarning, match=f"copy of the global {name}, .*{words}"):
-        pool.submit(eval(f"lambda: bool({name})", main))
+    with pytest.warns(RuntimeWarning, match="copy of the global dispatch_table, .*copyreg use"):
+        pool.submit(eval("lambda: bool(dispatch_table)", main))
+
+
+GENERATORS = """
+import operator, os, random, pytest, tiflow
+rng, default = random.Random(), random.random
+draw = rng.random
+def sample(): return rng.random()
+def seed(): rng.seed(os.getpid())
+@tiflow.task
+def task(_): return sample()
+@tiflow.workflow
+def flow(): return task(1)
+client = tiflow.connect()
+
+for run in (
+    lambda: task.submit(1).result(),
+    lambda: tiflow.gather(task.map(range(3))),
+    lambda: task.start(1),
+    lambda: task.start_map(range(3)),
+    lambda: flow.start(),
+    lambda: client.executor().submit(lambda: draw()).result(),
+    lambda: client.executor().submit(operator.call, sample).result(),
+    lambda: client.executor(initializer=os.getpid).submit(sample).result(),
+):
+    with pytest.raises(tiflow.errors.InvalidArgument, match="global (rng|draw), .* create the generator in the"):
+        run()
+assert client.executor(initializer=seed).submit(sample).result() != rng.random()
+print(client.executor().submit(lambda: default() < 1).result())
+"""
+
+
+def test_a_global_random_generator_is_refused_unless_the_initializer_names_it(cluster: Cluster):
+    assert run_python(cluster, "-c", GENERATORS) == "True\n"
+
+
+STRINGS = """
+import tiflow
+LIMIT = 10
+def look():
+    try:
+        return eval("LIMIT")
+    except NameError:
+        return "missing"
+
+@tiflow.task({options})
+def show(): return LIMIT
+@tiflow.task({options})
+def query(): return look()
+@tiflow.workflow
+def show_in_step(): return show()
+@tiflow.workflow
+def query_in_step(): return query()
+
+seen = set()
+for _ in range(4):
+    show{how}().result()
+    LIMIT += 1
+    seen.add(query{how}().result())
+print(*seen)
+"""
+
+
+@pytest.mark.parametrize("options", ["", "calls_per_worker=2"])
+@pytest.mark.parametrize("how", [".submit", ".start", "_in_step.start"])
+def test_a_string_never_finds_an_old_global(cluster: Cluster, how: str, options: str):
+    assert run_python(cluster, "-c", STRINGS.format(how=how, options=options)) == "missing\n"
 
 
 def test_a_generator_anywhere_in_a_function_gets_a_warning(client: tiflow.Client, pool: ClusterExecutor, monkeypatch):

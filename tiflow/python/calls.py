@@ -7,7 +7,7 @@ are defined in a script or a notebook are pickled by value, with cloudpickle. Im
 import os
 import pickle
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from tiflow.errors import InvalidArgument
 from tiflow.python import json_copy, previews
 from tiflow.python.encoding import JSON, PICKLED, RAISED, NoJson, Pickled, encode_plain
-from tiflow.python.pickling import culprits, pickler, singletons, versions
+from tiflow.python.pickling import culprits, pickler, script, singletons, versions
 from tiflow.python.pickling.constant_functions import FunctionSnapshot, snapshot_of
 from tiflow.python.pickling.packing import Fetch, NeedsPackage, Package, content, expand
 from tiflow.python.pickling.reducers import MAIN_NAMES, hides_directory
@@ -39,6 +39,7 @@ CONSTANT_FUNCTIONS_MAX = 128  #: maximum number of functions whose pickles are c
 _SIMPLE = frozenset({int, str, float, bool, bytes, type(None)})
 _NUMBERS = _SIMPLE - {str, bytes}
 _SIMPLE_BYTES_MAX = INLINE_BYTES_MAX // 2  #: in memory; UTF-8 may need twice as much
+_NONE: Set[str] = frozenset()
 _FUNCTIONS = (FunctionType, BuiltinFunctionType, Function)
 _decode_pickled = msgpack.Decoder(tuple[memoryview, memoryview, str, str]).decode  # a `Pickled`, without copies
 #: by the id of a function, which its snapshot keeps alive, and by `hides_directory`
@@ -74,10 +75,13 @@ class PickledFunction:
     The arguments refer to the definitions in the function's pickle. If they share a mutable object with the function,
     they refer to all of its objects, so that the call contains each object only once.
     `may_change` says whether user code, such as a generator, runs between pickling the arguments of two calls.
+    `initialized` has the globals that an initializer names. Only these may be random generators.
     """
 
-    def __init__(self, function: Callable[..., Any], packer: Packer, *, may_change: bool = False) -> None:
-        self._function, self._packer, self._may_change = function, packer, may_change
+    def __init__(
+        self, function: Callable[..., Any], packer: Packer, *, may_change: bool = False, initialized: Set[str] = _NONE
+    ) -> None:
+        self._function, self._packer, self._may_change, self._initialized = function, packer, may_change, initialized
         self._first: pickler.Pickler | None = None
         self._snapshot: FunctionSnapshot | None = None
         self.pickled: Any
@@ -85,7 +89,13 @@ class PickledFunction:
             self.pickled = pickle.dumps(function, pickle.HIGHEST_PROTOCOL)
         else:
             self.pickled, self._first = self._dump_function()
+            if self._first.generators:
+                self._refuse_generators(self._first)
         self._of_items = pickler.PickleRole(first=self._first, digesters=None if may_change else {})
+
+    def _refuse_generators(self, done: pickler.Pickler) -> None:
+        # a task may pass on what it has received, because the code of a stored job must keep running
+        singletons.refuse_generators(done.used, done.generators, {*self._initialized, *script.loaded_variables()})
 
     def _dump_function(self) -> tuple[Any, pickler.Pickler]:
         try:
@@ -128,11 +138,13 @@ class PickledFunction:
 
     def dump_item(self, item: object, parts: Sequence[object] = ()) -> Any:
         """Pickle an item. For `parts`, see `pickler.pack_for_call`."""
-        pickled, second = _dump_item(item, self._of_items, self._packer, "the arguments", parts)
+        pickled, second = dump_with_role(item, self._of_items, self._packer, "the arguments", parts)
+        if second.generators:  # a function among the arguments may name one
+            self._refuse_generators(second)
         if self._first is None or not second.shares_data_with(self._first) or self._is_outdated():
             return pickled
         role = pickler.PickleRole(first=self._first, is_continued=True)
-        return _dump_item(item, role, self._packer, "the arguments", parts)[0]
+        return dump_with_role(item, role, self._packer, "the arguments", parts)[0]
 
     def _is_outdated(self) -> bool:
         return self._may_change and bool(self._dump_function()[0] != self.pickled)
@@ -158,10 +170,10 @@ def _dump_small_function(function: Callable[..., Any]) -> tuple[bytes, pickler.P
 
 def dump_item(item: object, packer: Packer, name: str, parts: Sequence[object] = ()) -> Any:
     """Pickle a value that is loaded without a pickled function. Return bytes, or what `packer` returns."""
-    return _dump_item(item, pickler.ALONE, packer, name, parts)[0]
+    return dump_with_role(item, pickler.ALONE, packer, name, parts)[0]
 
 
-def _dump_item(
+def dump_with_role(
     item: object, role: pickler.PickleRole, packer: Packer, name: str, parts: Sequence[object]
 ) -> tuple[Any, pickler.Pickler]:
     with suppress(NeedsPackage):

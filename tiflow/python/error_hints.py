@@ -23,6 +23,10 @@ NAME_THE_GLOBAL = (
     "a worker has only those globals of the script that the function's code names, and none that it looks up by a "
     "string; name the global in the function, as in `_ = NAME`, pass it as an argument, or move it into a module"
 )
+MOVE_THE_DATABASE = (
+    "tasks run in a temporary copy of the app, where rows would be lost; give the database an absolute path outside "
+    "the app, list it in `inputs` if tasks only read it, or use `tempfile` for scratch data"
+)
 _NOTE = "tiflow: "
 _CAUSES_MAX, _VARIABLES_MAX, _MESSAGE_CHARS_MAX = 5, 5, 1_000
 _NAME, _ENV = r"\b([A-Z][A-Z0-9_]{2,99})\b", "(?i:env(?:ironment)?[ -]?var(?:iable)?)"
@@ -55,6 +59,8 @@ def add_note(error: BaseException) -> str:
             remedy = _for_django(running.task_spec)
         elif _lacks_global(error) and running.task_spec:
             remedy = NAME_THE_GLOBAL
+        elif running.has_read_only_database and "attempt to write a readonly database" in str(error):
+            remedy = MOVE_THE_DATABASE
         if remedy and _NOTE + remedy not in getattr(error, "__notes__", ()):
             error.add_note(_NOTE + remedy)
     return remedy

@@ -228,6 +228,7 @@ task_spec: TaskSpec | None = None  #: in a worker process: the spec of the curre
 inherited: tuple[Packages | None, tuple[Attachment, ...]] | None = None
 has_other_python = False  #: in a worker process: whether it runs on another installation of Python than its executor
 working_dir = ""  #: in a worker process with `working_dir`: the copy, inherited by jobs that its tasks start
+has_read_only_database = False  #: whether a task of an app has opened a SQLite file in that copy
 _at_end = ExitStack()  #: see `at_end_of_task`
 _context = Context()  #: see `keep_context`
 

@@ -181,7 +181,8 @@ class CheckedRun(Record, frozen=True):
 FIRST_RULES = 1  #: see `Python.rules`
 FILLED_KEYS = 2  #: the `unique` keys of decorators have placeholders, and steps must not lose `inputs` or `outputs`
 UNSET_FIELDS = 3  #: the models within the value of a typed signal keep their unset fields
-CURRENT_RULES = UNSET_FIELDS
+READ_ONLY_DATABASES = 4  #: the tasks of an app cannot write to SQLite files in the app's copy
+CURRENT_RULES = READ_ONLY_DATABASES
 
 
 #: "never" is `fork = false`. Executors treat the other two alike, but stored versions contain both.

@@ -4,9 +4,11 @@ import json
 import os
 import re
 import runpy
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -16,7 +18,9 @@ from tests.support.apps import commit_all, write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tiflow import Client, testing
+from tiflow.client.apps import code as app_code
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound
+from tiflow.spec.model import UNSET_FIELDS
 from tiflow.types import Deployment
 
 pytestmark = pytest.mark.tier(2)
@@ -95,6 +99,67 @@ def server(): return HOST, os.environ.get("VARIABLE") == "correct horse"
     # an error that quotes a secret still arrives as plain data
     (root / "tasks.py").write_text("import os\nraise ValueError('no login with ' + os.environ['VARIABLE'])")
     assert "cannot be imported: ValueError: no login" in cluster.cli("deploy", str(root)).stderr
+
+
+DATABASES = """
+import contextlib, sqlite3.dbapi2, tempfile
+
+def execute(database, statement):
+    with tempfile.TemporaryDirectory() as scratch:
+        connection = sqlite3.dbapi2.connect(database.replace("TMP", scratch), uri=database.startswith("file:"))
+        with contextlib.closing(connection), connection:
+            return [list(row) for row in connection.execute(statement)]
+
+@tiflow.task
+def plain(database, statement): return execute(database, statement)
+
+@tiflow.task(calls_per_worker=2)
+def shared(database, statement): return execute(database, statement)
+
+@tiflow.workflow
+def in_step(database, statement): return plain(database, statement)
+
+@tiflow.task(outputs=["report.db"])
+def export(database, statement): return execute(database, statement)
+"""
+CREATE = "CREATE TABLE orders (customer)"
+
+
+@pytest.mark.parametrize("fork", ["", "fork = false"])
+def test_tasks_cannot_write_to_a_database_in_the_copy_of_their_app(cluster: Cluster, tmp_path: Path, fork: str):
+    root = write_app(tmp_path / "app", DATABASES, app="rows", settings=f'inputs = ["rates #1.db"]\n{fork}')
+    for name in ("shop.db", "rates #1.db"):
+        with closing(sqlite3.connect(root / name)) as database:
+            database.executescript("CREATE TABLE rates (rate); INSERT INTO rates VALUES (19)")
+    client = cluster.client()
+    client.apps.deploy(root)
+
+    def run(function: str, database: str, statement: str = CREATE) -> object:
+        return client.function(f"rows/{function}").start(database, statement).result()
+
+    for function in ("plain", "shared", "in_step"):
+        for missing in ("shop.db", "file:shop.db?mode=rwc"):
+            with pytest.raises(sqlite3.OperationalError, match=r"shop.db was not deployed: .* absolute path"):
+                run(function, missing)
+        for deployed in ("rates #1.db", "file:rates%20%231.db?mode=rw"):
+            assert run(function, deployed, "SELECT * FROM rates") == [[19]]
+            with pytest.raises(sqlite3.OperationalError, match=r"(?s)readonly database.* absolute path"):
+                run(function, deployed, "INSERT INTO rates VALUES (7)")
+    assert run("plain", "rates #1.db", "CREATE TEMP TABLE own AS SELECT * FROM rates") == []
+    for allowed in ("", ":memory:", "file::memory:", "file:one?mode=memory", "TMP/scratch.db", f"{tmp_path}/shop.db"):
+        assert run("plain", allowed) == []
+    assert run("export", "report.db") == []
+
+
+def test_a_database_of_an_import_stops_a_deploy_but_no_stored_version(cluster: Cluster, tmp_path: Path, monkeypatch):
+    root = write_app(tmp_path, f"{DATABASES}execute('cache.db', 'PRAGMA user_version = 1')", app="cached")
+    client = cluster.client()
+    with pytest.raises(InvalidArgument, match=r"cache\.db was not deployed"):
+        client.apps.deploy(root)
+
+    monkeypatch.setattr(app_code, "CURRENT_RULES", UNSET_FIELDS)
+    client.apps.deploy(root)
+    assert client.function("cached/plain").start("cache.db", CREATE).result() == []
 
 
 def test_a_real_cluster_names_the_missing_variables_and_skips_breakpoints(cluster: Cluster, tmp_path: Path):

@@ -106,7 +106,7 @@ def _start(
 ) -> Job[bytes]:
     assert isinstance(version.code.work, Python)
     # With the program of the version, the process can go on as a worker of an app that is not forked.
-    work = Python(DESCRIBE_APP, version.code.work.path, program=version.program, fork=version.code.work.fork)
+    work = replace(version.code.work, function=DESCRIBE_APP, program=version.program)
     items = items_encode([msgpack.Ext(ARGUMENTS, msgpack.encode([args, {}]))])
     # With a preview, a worker would pickle a result that contains a secret, in order to attach a masked text.
     task = replace(version.code, work=work, items=items, show_values=False)

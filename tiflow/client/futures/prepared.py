@@ -102,7 +102,8 @@ class Prepared:
             pickled.warn_of_copies(has_initializer=self.queue.templates.initializer is not None)
 
     def _pickle_function(self, *, may_change: bool) -> calls.PickledFunction:
-        pickled = calls.PickledFunction(self.function, self.packer, may_change=may_change)
+        initialized = self.queue.templates.initialized
+        pickled = calls.PickledFunction(self.function, self.packer, may_change=may_change, initialized=initialized)
         if self.is_kept:
             self.pickled = pickled.for_later_calls()
         return pickled

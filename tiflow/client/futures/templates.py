@@ -54,6 +54,7 @@ class Templates:
 
     blobs: ClientBlobs
     initializer: Any = None  #: the executor's initializer for worker processes, with its arguments
+    initialized: frozenset[str] = frozenset()  #: the globals of the script that the initializer names
     _shipped: dict[object, ClientTemplate] = field(default_factory=dict)  #: these have only the options in `_SHIPPED`
     _complete: dict[object, ClientTemplate] = field(default_factory=dict)
 
@@ -141,7 +142,9 @@ class Templates:
         work = Python("", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON)
         attachments = Attachments()
         if self.initializer is not None:  # as in a process pool, other calls must not see the initializer's effects
-            pickled = calls.dump_item(self.initializer, CallPacker(upload), "the initializer")
+            packer = CallPacker(upload)
+            pickled, done = calls.dump_with_role(self.initializer, pickler.ALONE, packer, "the initializer", ())
+            self.initialized = frozenset(done.used)
             work = replace(work, program=replace(current, id=""), initializer=attachments.encode(pickled))
         return work, attachments.result()
 

@@ -7,7 +7,7 @@ the result refers to the client's own functions and classes, not to copies.
 
 A process loads each global once, and keeps the changes that calls make. If the `manifest` of a pickle contradicts
 what the process has loaded, `renew` discards everything, because calls may have derived other globals from the old
-value.
+value. A call cannot see the globals that only other calls name, because no manifest says whether they are current.
 
 Async calls that share a process may still be using the old values. So there `renew` creates another `__main__`, with
 its own functions and classes; see `separate_calls`.
@@ -20,8 +20,9 @@ import os
 import pickle
 import sys
 import threading
+import traceback
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from contextvars import ContextVar
 from importlib.machinery import ModuleSpec
@@ -122,6 +123,7 @@ class Loaded(NamedTuple):
     function: Callable[..., Any]
     keys: frozenset[str]  #: of the variables that came with the function
     size_bytes: int  #: of its pickle
+    lookups: bytes  #: its pickle, if its code may evaluate strings; otherwise empty
 
 
 class Copy:
@@ -154,6 +156,7 @@ _initial_globals: dict[str, Any] = {}  #: the globals as the initializer left th
 _initial_threads: set[threading.Thread] = set()  #: threads that need only these globals
 _kept_globals: dict[str, Any] = {}  #: set by the initializer; the calls' own versions must not replace them
 _kept_attributes: dict[tuple[type, str], Any] = {}  #: like `_kept_globals`, for class attributes
+_hidden: dict[str, Any] = {}  #: see `run_without`
 #: whether a call is being loaded, whose definitions replace older ones
 _loading_call = ContextVar("loading_call", default=False)
 _complete: WeakSet[Definition] = WeakSet()  #: definitions that only the pickle of a call may change
@@ -211,6 +214,7 @@ def _make(key: str, name: str, make: Callable[..., Any], args: tuple[Any, ...]) 
 
 def _set_state(made: Definition, state: tuple[str, str, Callable[[Definition, Any], None], Any]) -> None:
     key, name, set_state, content = state
+    _reveal()  # a running call has fetched a definition, which may name any global
     main, copy = sys.modules["__main__"], current()
     is_worker = isinstance(main, Main)
     is_loaded = is_worker and key in copy.variables and copy.definitions.get(key) is made
@@ -382,13 +386,38 @@ def renew() -> None:
     _of_process = _newest = Copy()
     if type(sys.modules["__main__"]) is Main:
         main = vars(sys.modules["__main__"])
-        names = main.keys() - _MODULE_ATTRIBUTES
-        if names and not _earlier_call_goes_on():
-            for name in names:
-                if not (name in _initial_globals or name.startswith("__") or isinstance(main[name], ModuleType)):
-                    del main[name]
+        for name in droppable():
+            del main[name]
         main.update(_initial_globals)
         _complete.clear()
+
+
+def droppable(needed: Set[str] = frozenset()) -> list[str]:
+    """Return the globals that earlier calls have left in `__main__`, and that nothing needs now."""
+    main = vars(sys.modules["__main__"])
+    names = main.keys() - _MODULE_ATTRIBUTES - needed - _initial_globals.keys()
+    if not names or type(sys.modules["__main__"]) is not Main or _earlier_call_goes_on():
+        return []
+    return [name for name in names if not (name.startswith("__") or isinstance(main[name], ModuleType))]
+
+
+def run_without(names: Iterable[str], function: Callable[..., Any], *args: Any) -> Any:
+    """Call a function while these globals are hidden. A string, as in `eval`, would find their old values."""
+    main = vars(sys.modules["__main__"])
+    for frame in sys._current_frames().values():  # a daemon thread of an earlier call may be using them
+        if any(one.f_globals is main for one, _ in traceback.walk_stack(frame)):
+            return function(*args)
+    _hidden.update({name: main.pop(name) for name in names if name in main})
+    try:
+        return function(*args)
+    finally:
+        _reveal()
+
+
+def _reveal() -> None:
+    for name in list(_hidden):
+        _globals().setdefault(name, _hidden[name])
+    _hidden.clear()
 
 
 def _earlier_call_goes_on() -> bool:

@@ -4,19 +4,20 @@ A copy of a sentinel such as `dataclasses.MISSING` fails every `is` comparison. 
 `random.random` draws the same numbers in every process.
 
 Other objects that a script has imported are copied, including the script's changes to them. The client warns if that
-is likely to give wrong results.
+is likely to give wrong results, and refuses a global that is a random generator.
 """
 
 import logging
 import random
 import sys
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import lru_cache
 from importlib import import_module
-from types import FunctionType, ModuleType
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from tiflow.errors import InvalidArgument
 from tiflow.python.pickling.reducers import MAIN_NAMES, Reduced
 
 #: type name → module and name of the process-wide instance of that type
@@ -91,6 +92,17 @@ def is_generator(kind: type) -> bool:
     """Whether instances draw random numbers from a state of their own."""
     is_named = kind.__name__ in ("Generator", "RandomState") and kind.__module__.startswith(("numpy.", "torch"))
     return is_named or issubclass(kind, random.Random)
+
+
+def refuse_generators(used: Mapping[str, Any], generators: Sequence[object], allowed: Container[str]) -> None:
+    """Raise InvalidArgument if a global that is not `allowed` is one of the copied generators, or a method of one."""
+    for name, value in used.items():
+        owner = value.__self__ if type(value) in (MethodType, BuiltinMethodType) else value
+        if name not in allowed and any(owner is generator for generator in generators):
+            raise InvalidArgument(
+                f"each worker process would get a copy of the global {name}, and draw the same random numbers; "
+                "create the generator in the function, with a seed from its arguments if the results must repeat"
+            )
 
 
 def warn_of_copies(used: Mapping[str, Any], generators: Sequence[object]) -> None:

@@ -2,7 +2,9 @@
 
 import gc
 import sys
+import threading
 import weakref
+from functools import partial
 from types import ModuleType, SimpleNamespace
 
 import pytest
@@ -56,7 +58,7 @@ class Processes:
             self.calls.begin()
             function, loaded = self.calls.find(Python("", functions=(pickled,)), item)
             args, kwargs = loaded or ((), {})
-            return function, function(*args, **kwargs)
+            return function, self.calls.with_own_globals(partial(function, **kwargs))(*args)
         finally:
             classes.own_classes.reset(token)
             sys.modules["__main__"] = self.client
@@ -231,6 +233,8 @@ def test_a_worker_frees_what_the_script_has_replaced(monkeypatch, call):
 def test_a_lookup_by_a_string_fails_with_a_remedy(monkeypatch, lookup):
     processes = Processes(monkeypatch, STATEFUL)
     monkeypatch.setattr(running, "task_spec", True)
+    processes.call("lambda: (STEP, Size, Counter)")
+    processes.execute("STEP = 2")
 
     with pytest.raises((NameError, RuntimeError)) as raised:
         processes.call(f"lambda: {lookup}")
@@ -238,6 +242,24 @@ def test_a_lookup_by_a_string_fails_with_a_remedy(monkeypatch, lookup):
     assert "name the global in the function" in str(raised.value) + error_hints.add_note(raised.value)
     if "globals" not in lookup:
         assert processes.call(f"lambda: (STEP, Size, Counter) and {lookup}")
+
+
+def test_a_fetched_value_and_a_thread_keep_the_globals_of_other_calls(monkeypatch):
+    processes = Processes(monkeypatch, STATEFUL)
+    processes.call("task")
+    row = pickler.dumps(processes.client.Row())
+    assert processes.call(f"lambda: pickle.loads({row}).length()") == 1
+
+    entered, done = threading.Event(), threading.Event()
+    wait = eval("lambda entered, done: entered.set() or done.wait()", vars(processes.worker))
+    thread = threading.Thread(target=wait, args=(entered, done), daemon=True)
+    thread.start()
+    entered.wait()
+    try:
+        assert processes.call("lambda: eval('STEP')") == 1
+    finally:
+        done.set()
+        thread.join()
 
 
 def test_a_parser_does_not_take_withheld_arguments_for_none(monkeypatch):

@@ -1,5 +1,6 @@
 """Loads what a client has pickled, in the worker process: functions, arguments and items."""
 
+import re
 import sys
 from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
@@ -18,6 +19,8 @@ from tiflow.spec.model import Python
 
 #: How many functions a worker process keeps loaded, and the total size of their pickles. The newest one always stays.
 FUNCTIONS_MAX, FUNCTIONS_BYTES_MAX = 16, 256 << 20
+#: searches a pickle for the names of functions that look up globals by a string; each name follows its length
+_evaluates_strings = re.compile(rb"\x04eval|\x04exec|\x05query|\x0eget_type_hints").search
 
 T = TypeVar("T")
 Function: TypeAlias = Callable[..., Any]
@@ -46,9 +49,12 @@ class Calls:
         self._prepared: Python | None = None
         self._initialized = False
         self._is_renewed = False  #: whether the call that is being loaded has a new copy of the script
+        self._keys: set[str] = set()  #: of the variables that have come with the current call
+        self._lookups = b""  #: see `Loaded`; of the current call
 
     def begin(self, *, renews: bool = False) -> None:
         """Prepare the globals of the client's script for the next task. `renews` discards earlier tasks' changes."""
+        self._keys, self._lookups = set(), b""
         if renews:
             script.renew()
         else:
@@ -73,6 +79,16 @@ class Calls:
             return self._load_together(work.functions[position], arguments)
         return self._up_to_date(self._load_call, work.functions[position] if work.functions else None, arguments)
 
+    def with_own_globals(self, run: Function) -> Function:
+        """Wrap what runs the call that was loaded last, so that it sees no globals that only other calls name."""
+        others = script.droppable(self._keys)
+        return partial(script.run_without, others, run) if others else run
+
+    def may_name_other_global(self, item: Any) -> bool:
+        """Whether a string in the call that was loaded last may name a global that only other calls have brought."""
+        text = self._lookups and self._lookups + getattr(item, "data", b"")
+        return bool(text) and any(key.encode() in text for key in script.current().variables.keys() - self._keys)
+
     def _up_to_date(self, load: Callable[..., T], *arguments: Any) -> T:
         """Call `load` to unpickle something. If the client's script has changed since this worker loaded its globals,
         discard those globals, and call `load` again."""
@@ -96,7 +112,7 @@ class Calls:
         self._check(arguments.groups)
         function, keys = None, manifest.keys_in(arguments.groups)
         if data is not None:
-            function, of_function, _ = self._function(data, keys)
+            function, of_function, *_ = self._function(data, keys)
             keys |= of_function
         values = self._load(arguments, script.Loader(), keys)
         _spend_if_shared(arguments.groups)
@@ -137,6 +153,7 @@ class Calls:
             finally:
                 packing.set_inputs(())
         _note_loaded(groups)
+        self._keys |= keys
         return value
 
     def _load_input(self, keys: set[str], pickled: bytes, buffers: Iterable[Any] = ()) -> Any:
@@ -183,6 +200,8 @@ class Calls:
         known = functions.get(data)
         if known is not None:
             functions.move_to_end(data)
+            self._keys |= known.keys
+            self._lookups = known.lookups
             if not _binds_data(known.function):
                 return known
         pickled, keys = self._read("the function", data), set(of_arguments)
@@ -195,7 +214,8 @@ class Calls:
         if pickled.package is not None:
             size_bytes += sum(blob.size_bytes for blob in pickled.package.blobs())
         keys = (keys - of_arguments) | manifest.keys_in(pickled.groups)
-        loaded = functions[data] = script.Loaded(function, frozenset(keys), size_bytes)
+        self._lookups = bytes(pickled.content) if _evaluates_strings(pickled.content) else b""
+        loaded = functions[data] = script.Loaded(function, frozenset(keys), size_bytes, self._lookups)
         while len(functions) > 1 and _is_too_much([one.size_bytes for one in functions.values()]):
             functions.popitem(last=False)
         return loaded

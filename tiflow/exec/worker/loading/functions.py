@@ -26,7 +26,7 @@ from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
 from tiflow.spec.deployed.apps import DESCRIBE_APP, TRY_VERSION
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import Blob, Python, TaskSpec
+from tiflow.spec.model import NO_APP, READ_ONLY_DATABASES, Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.loading.calls import Arguments, Calls
@@ -72,6 +72,7 @@ class Functions:
         self._checked_for = 0, ""  #: the job uid and `Python.runs_as` for which `modules` were checked
         self._workflow_uid = 0  #: the job of the last replay or step
         self._script: _Script | None = None  #: of the last replay that has loaded one
+        self._last_code: code.WorkflowCode | None = None  #: of the last replay or step; None after another task
         self._checked: Python | None = None  #: the last work that `check_named` has accepted
         self._blob_dir = ""
         self._has_asyncio_tasks = False  #: whether `setup` has left any
@@ -117,6 +118,11 @@ class Functions:
         )
         self.modules.use(_code_of(batch)[1])
         self._checked_for = batch.job_uid, work.runs_as
+        if has_copy and batch.spec.app != NO_APP and work.rules >= READ_ONLY_DATABASES:
+            with suppress(ImportError):  # some builds of Python lack sqlite3
+                from tiflow.exec.worker.loading import databases  # imported late: only apps need it
+
+                databases.guard()
         if batch.spec.setup:
             setup = self._find(batch.spec.setup)
             if work.function == DESCRIBE_APP:  # versions that are already deployed must keep running
@@ -186,6 +192,7 @@ class Functions:
                 return msgpack.encode, (None,)
         if work.runs_as != "task":
             return self._durable(batch, work, _decode(batch.items[index - batch.start]), process)
+        self._last_code = None
         if self._calls is not None:
             self._calls.begin()
         if batch.items or not batch.blob_dir:
@@ -196,7 +203,12 @@ class Functions:
         function = arguments = None
         kind = item.code if type(item) is msgpack.Ext else 0
         if work.functions or kind == CALL:
-            function, arguments = self._pickle_loader().find(work, item)
+            loader = self._pickle_loader()
+            function, arguments = loader.find(work, item)
+            # Running calls need such a global, so it cannot be hidden.
+            if batch.is_shared and loader.may_name_other_global(item):
+                loader.begin(renews=True)
+                function, arguments = loader.find(work, item)
         if function is None:
             function = self._found.get(work.function) or self._find(work.function)
             if work.options is not None and work != self._checked:
@@ -213,6 +225,8 @@ class Functions:
                 arguments = arguments_for_task(function, item.data)
         if arguments is None:
             arguments = _decode(item.data) if kind == ARGUMENTS else ((item,), {})
+        if self._calls is not None and not batch.is_shared:
+            return self._calls.with_own_globals(_result), (function, *arguments, batch)
         return _result, (function, *arguments, batch)
 
     def _from_json(self, work: Python, function: Callable[..., Any], item: msgpack.Ext) -> "Arguments":
@@ -246,7 +260,8 @@ class Functions:
         # A replay must not see what earlier replays and steps have changed in the script. Steps that share a process
         # load their arguments only when they run, so the classes in the arguments of two jobs must be kept apart.
         renews = work.runs_as == "workflow" or (batch.is_shared and batch.job_uid != self._workflow_uid)
-        self._workflow_uid = batch.job_uid
+        renews |= sent != self._last_code  # a string could name a global that other code has brought
+        self._workflow_uid, self._last_code = batch.job_uid, sent
         script = self._script
         if self._calls is not None:
             self._calls.begin()
