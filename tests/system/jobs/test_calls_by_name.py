@@ -151,11 +151,14 @@ def test_a_call_whose_function_or_class_is_gone_fails_and_can_be_retried(shop: S
     shop.client.limits.set(shop.name, paused=True)
     jobs = [task.options(limit=gate).start(order) for task in (shop.tasks.echo, shop.tasks.where)]
     assert shop.deploy("same classes").warnings == ()
+    with pytest.raises(FailedPrecondition, match=r"would fail 2 of .*:Order was removed, renamed or moved"):
+        shop.deploy(order="Purchase")
     deployment = shop.deploy(order="Purchase", echo="repeat", force=True)
     assert f"where: the class {shop.name}:Order was removed, renamed or moved; 1 of" in str(deployment.warnings)
     file = shop.directory / f"{shop.name}.py"
     file.write_text(file.read_text().replace("Purchase", "Order").replace("price:", "cost:"))
-    assert ":Order has other fields; 1 of" in str(shop.client.apps.deploy(shop.directory, dry_run=True).warnings)
+    dry_run = shop.client.apps.deploy(shop.directory, dry_run=True, force=True)
+    assert ":Order has other fields; 1 of" in str(dry_run.warnings)
     shop.client.limits.set(shop.name, paused=False)
     for job, name in zip(jobs, ("echo: the app", "Order"), strict=True):
         with pytest.raises(tiflow.TaskFailed, match=name):

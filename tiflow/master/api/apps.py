@@ -77,7 +77,9 @@ class AppService:
         admitted = apps.stored_version(state, request.name, request.version.id) or admitted
         admitted = apps.with_origin(admitted, request.commit, request.files)
         if not request.force:
-            await check_waiting_calls(self._context.state, self._context.job_index, admitted)
+            previous = _replaced_version(state, request)
+            old = previous.version if previous else None
+            await check_waiting_calls(self._context.state, self._context.job_index, admitted, old)
         return await self._make_current(state, request, admitted, caller)
 
     async def rollback_app(self, request: RollbackApp, caller: Caller) -> Deployment:

@@ -64,7 +64,7 @@ class ForkCheck:
             left = next(_python_threads(), "") or _native_obstacle() or _child_obstacle()
             return left or self._file_obstacle() or self._memory_obstacle() or self._generator()
         if self._always == "prefork":
-            return self._file_obstacle() or _native_obstacle()
+            return self._file_obstacle() or _native_obstacle() or self._generator()
         return self._file_obstacle()
 
     def check_deploy(self) -> list[str]:

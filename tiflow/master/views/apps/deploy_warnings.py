@@ -25,21 +25,23 @@ WARNINGS_MAX = 20  #: of each kind
 _NAMED_MAX = 3  #: schedules per warning, and problems per error
 
 
-async def check_waiting_calls(state: State, job_index: JobIndex, new: AdmittedVersion) -> None:
+async def check_waiting_calls(
+    state: State, job_index: JobIndex, new: AdmittedVersion, old: AppVersion | None
+) -> None:
     """Raise FailedPrecondition if a new version cannot run waiting calls that the current version can run."""
     await job_index.catch_up()
-    check = _Check(state, new, None)
+    check = _Check(state, new, old)
     broken = Counter[str]()
     for shape, calls in job_index.waiting_calls(new.release.app).items():
-        mismatch = check.mismatch(shape)
-        if mismatch and check.fits_current_version(shape):
-            broken[mismatch] += calls
+        problems = check.problems(shape)  # an object of a changed class could even load with wrong values
+        if problems and check.fits_current_version(shape):
+            broken[problems[0]] += calls
     if broken:
         reasons = "; ".join(mismatch for mismatch, _ in broken.most_common(_NAMED_MAX))
         raise FailedPrecondition(
-            f"this version would fail {broken.total():,} of the app's waiting calls: {reasons}. Keep the function "
-            "and give new parameters a default until these calls have run, or cancel them (see `tiflow job list "
-            "--function APP/FUNCTION`). To let them fail, deploy with --force (in Python, force=True)"
+            f"this version would fail {broken.total():,} of the app's waiting calls: {reasons}. Keep functions "
+            "and fields, and give new parameters a default, until these calls have run, or cancel them (see `tiflow "
+            "job list --function APP/FUNCTION`). To let them fail, deploy with --force (in Python, force=True)"
         )
 
 
@@ -91,6 +93,8 @@ class _Check:
 
     def fits_current_version(self, shape: Shape) -> bool:
         current = self._current.get(shape.function)
+        if self._old is not None and any(class_changes(shape.classes, None, self._old)):
+            return False
         return current is not None and not payloads.mismatch_of(current, shape.positional, shape.keywords)
 
     def changed_classes(self, shape: Shape) -> list[str]:
