@@ -114,10 +114,22 @@ def test_futures_and_references_reach_a_started_workflow_as_their_values():
         run.start(abs, tiflow.task(divmod).submit(1, 0))
 
 
-def test_exiting_with_zero_is_a_success():
-    leave = tiflow.task(sys.exit)
+def test_exiting_with_zero_is_a_failure():
+    async def leave_async(code):
+        sys.exit(code)
 
-    assert result(lambda: [leave(0), leave.submit(0), run.submit(sys.exit, 0)]) == [None] * 3
+    leave = tiflow.task(sys.exit)
+    shared = leave.options(calls_per_worker=2), tiflow.task(leave_async, calls_per_worker=2)
+    batched = tiflow.task(lambda items: sys.exit(0), batch_size=2)
+    jobs = [task.start(0) for task in (leave, tiflow.task(leave_async), tiflow.task("sys:exit"), *shared, batched)]
+    jobs += map(run.start, (lambda: leave(0), lambda: leave.submit(0), lambda: sys.exit(0)))
+
+    for job in jobs:
+        with pytest.raises(tiflow.RemoteError, match="SystemExit: 0"):
+            job.result(LONG_S)
+    with pytest.raises(tiflow.RemoteError, match="SystemExit: 0"):
+        leave.submit(0).result(LONG_S)
+    assert leave.start_map([0, None]).wait(LONG_S).state == "failed"
 
 
 def test_retries_have_one_key_and_rising_attempts_and_exceptions_are_replayed(log: Path):

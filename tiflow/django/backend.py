@@ -28,7 +28,6 @@ from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, TaskFai
 from tiflow.outbox.writing import is_eager
 from tiflow.python import middleware, runner, running
 from tiflow.python.encoding import ARGUMENTS, encode_plain
-from tiflow.python.exiting import is_successful_exit
 from tiflow.python.raised import remote_traceback
 from tiflow.python.signatures import check_arguments
 from tiflow.python.snooze import snoozes_in
@@ -377,7 +376,7 @@ class _Attempt:
 
     def fail(self, error: BaseException) -> None:
         """Call this while the exception is being handled, because Django's own receiver logs it."""
-        if is_successful_exit(error):  # `succeed` knows whether the attempt was stopped
+        if running.has_succeeded(error):  # `succeed` knows whether the attempt was stopped
             self.succeed(None)
         elif stop_reason() is None and not self._will_retry(error):
             _send_failure(self._result, error, timezone.now())

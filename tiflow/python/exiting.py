@@ -27,12 +27,9 @@ def exit_code(error: BaseException | None) -> int:
     return error.code if isinstance(error.code, int) else int(error.code is not None)
 
 
-def is_successful_exit(error: BaseException, *, is_stopped: bool = False) -> bool:
-    """Whether a function that has raised `error` has succeeded with the result None, as after `sys.exit(0)`.
-
-    A task that was told to stop never succeeds, even if it handles the signal by exiting.
-    """
-    return exit_code(error) == 0 and not is_stopped and not isinstance(error, TaskStopped)
+def is_successful_exit(error: BaseException) -> bool:
+    """Whether a program that ends with `error` has succeeded, as after `sys.exit(0)`."""
+    return exit_code(error) == 0 and not isinstance(error, TaskStopped)
 
 
 def exit_process(error: BaseException | None = None, *, join_threads: bool = True) -> Never:

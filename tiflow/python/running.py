@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, Never, Protocol
 from tiflow.base.startup import if_imported
 from tiflow.errors import FailedPrecondition
 from tiflow.python import progress
-from tiflow.python.exiting import exit_process
+from tiflow.python.exiting import exit_process, is_successful_exit
 from tiflow.python.scheduled import with_scheduled
-from tiflow.spec.model import NO_APP, AppSpec, Attachment, Packages, Python, TaskSpec
+from tiflow.spec.model import FAILING_EXITS, NO_APP, AppSpec, Attachment, Packages, Python, TaskSpec
 from tiflow.spec.steps import StepSpec
 
 _GENERATORS = frozenset({GeneratorType, AsyncGeneratorType})  #: types of values that are not results
@@ -212,6 +212,9 @@ workflow_loop: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any] | None] = Co
 stop_reason_of: Callable[[tuple[int, int]], str | None] = dict[tuple[int, int], str]().get
 #: By fence and index, the stops of threads that take effect only once the task notices them; see `notice_stop`.
 unseen_stops: dict[tuple[int, int], Callable[[], None]] = {}
+#: By attempt number, key and fence, the plain call that has read the key of a running attempt, or `EARLIER_RUN`.
+key_readers: dict[object, object] = {}
+EARLIER_RUN = object()  #: a step that had the same key and other arguments before its workflow was retried
 #: Set by a worker process, for the thread that runs the plain function of a task. Calls a function, unless
 #: a process of this version has begun to do so since the executor started. In that case, waits until that call has
 #: ended or its process has died. The time limit of the task begins afterwards.
@@ -259,6 +262,18 @@ def own_task_spec() -> TaskSpec | None:
     """Return the spec of the task that runs this code; None outside of worker processes."""
     call = shared_call.get()
     return task_spec if call is None else call.task_spec
+
+
+def follows(rule: int) -> bool:
+    """Whether a rule applies to the running task; see `Python.rules`. Outside of worker processes, all rules do."""
+    own = own_task_spec()
+    return own is None or not isinstance(own.work, Python) or own.work.rules >= rule
+
+
+def has_succeeded(error: BaseException, *, is_stopped: bool = False) -> bool:
+    """Whether a function that has raised `error` has the result None. Only `sys.exit(0)` can mean that, and only in
+    the `function` of a job file or in code with earlier rules."""
+    return is_successful_exit(error) and not is_stopped and not follows(FAILING_EXITS)
 
 
 def own_app() -> AppSpec:

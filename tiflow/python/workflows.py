@@ -46,6 +46,7 @@ class WorkflowItem(Struct, omit_defaults=True, forbid_unknown_fields=True):
     #: the workflow's processes, and takes away `StepReply.attempt_floor`.
     earlier: int = 0
     event: bytes = b""  #: for a follow-up, the `EncodedEvent` that replaces its arguments
+    has_used_key: bool = False  #: see `WorkflowHistory.with_used_keys`
 
     def attachments(self, index: int) -> tuple[Attachment, ...]:
         return (Attachment(self.pickled, "value", index, index + 1),) if isinstance(self.pickled, Blob) else ()

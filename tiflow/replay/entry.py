@@ -267,7 +267,8 @@ def run_step(
     retry = attempt.spec.retry if attempt.spec.retry.allows_retry(attempt.failures + 1) else None
     number, pickled = item.earlier + attempt.number, store.read(item.pickled)
     job = attempt_of_job(attempt)._replace(task_index=int(task_variables().get("TIFLOW_INDEX", "0")))
-    outcome = perform(function, item.step, item.path, 0, number, pickled, inputs, retry, job, process, attempt, store)
+    step = function, item.step, item.path, item.has_used_key, 0, number, pickled, inputs, retry
+    outcome = perform(*step, job, process, attempt, store)
     if process.stopped:
         raise TaskStopped
 

@@ -100,6 +100,8 @@ class WorkflowHistory:
         self._order = 0
         self.is_spare = False  #: see `StepReply`
         self._renewals: tuple[Renewal, ...] = ()
+        self.used_keys: dict[str, StepSpec] = {}  #: by path; see `StepReply`
+        self.with_used_keys: set[int] = set()  #: the steps that have the key of one of those, but other arguments
         self._unconfirmed: tuple[FinishedStep, ...] = ()  #: the newest step, if it may not be durable yet
         self.crash: Crash | None = None  #: see `StepReply`
         self.must_yield_slot = False  #: see `StepReply`
@@ -342,6 +344,8 @@ class WorkflowHistory:
         self.crash, self.losses, self.attempt_floor = reply.crash, reply.losses, reply.attempt_floor
         self.must_yield_slot = reply.must_yield_slot
         self._renewals = reply.renewals or self._renewals
+        for used in reply.used_keys:
+            self.used_keys[used.path] = used
         self.cancel_order = reply.cancel_order
         self.is_spare = reply.is_spare
         for step in reply.steps:

@@ -8,7 +8,6 @@ from typing import Any
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import TaskFailed, TaskStopped
 from tiflow.python import calls, middleware, progress, running, workflows
-from tiflow.python.exiting import is_successful_exit
 from tiflow.python.pickling.reducers import foreign_code
 from tiflow.python.raised import CallFailed, CleanupFailed, Raised, is_failed_cleanup
 from tiflow.python.runner import Arguments, name_of
@@ -36,6 +35,7 @@ def perform(
     function: Callable[..., Any],
     number: int,
     path: str,
+    has_used_key: bool,
     digest: int,
     attempt_number: int,
     arguments: bytes | Arguments,
@@ -49,6 +49,7 @@ def perform(
     """Call a function as a step. If one of its `inputs` has failed, the step is skipped instead.
 
     Args:
+        has_used_key: See `WorkflowHistory.with_used_keys`.
         digest: See `AttemptRecord.digest`.
         arguments: A pickle, or else (args, kwargs) if the call can change nothing that its workflow has.
         job: The result of `attempt_of_job`, with the index of the task that runs the step.
@@ -64,6 +65,8 @@ def perform(
     outer, reported, at_end = running.current(), progress.writer.newest, running.at_end_of_task()
     identity = job.job_id, attempt_number, key, attempt.fence, number, index, job.scheduled_at
     running.set_current(AttemptRecord(*identity, is_last_attempt=retry is None, headers=job.headers, digest=digest))
+    if has_used_key:
+        running.key_readers[identity[1:4]] = running.EARLIER_RUN
     try:
         check = None
         if not isinstance(arguments, tuple):
@@ -92,6 +95,8 @@ def perform(
         if outer is not None and progress.writer.newest is not reported:
             progress.writer.restore(reported, (attempt.fence, index), at_end)
         running.set_current(outer)
+        if has_used_key:
+            running.key_readers.pop(identity[1:4], None)
     return store.success(encoded)
 
 
@@ -104,11 +109,11 @@ def _load(
 
 
 def run(process: WorkflowHost, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-    """Call a workflow or a step. `sys.exit(0)` returns None, as in other tasks."""
+    """Call a workflow or a step."""
     try:
         return running.run(function, *args, **kwargs)
     except SystemExit as error:
-        if is_successful_exit(error, is_stopped=process.stopped):
+        if running.has_succeeded(error, is_stopped=process.stopped):
             return None
         raise
 

@@ -46,7 +46,7 @@ from tiflow.replay.requests import RequestFuture
 from tiflow.spec import names
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.failures import TIMEOUT_NOTE, describe
-from tiflow.spec.model import Blob, JobSpec, Millis, TaskSpec, Ulimits, encoded_bytes
+from tiflow.spec.model import OWN_KEYS, Blob, JobSpec, Millis, TaskSpec, Ulimits, encoded_bytes
 from tiflow.spec.options import GANG_IN_WORKFLOW, STEP, check_options, retry_policy
 from tiflow.spec.steps import (
     ANY,
@@ -200,7 +200,8 @@ class Replay:
         function = undecorated(task)
         if function is task:
             function = callable_of(task)
-        step = function, spec.number, spec.path, spec.digest, 1 + losses, arguments, inputs, traits.retry
+        is_used = spec.number in self.history.with_used_keys
+        step = function, spec.number, spec.path, is_used, spec.digest, 1 + losses, arguments, inputs, traits.retry
         if self._process.stopped:  # the signal is still on its way, and may be meant for the previous step
             self._process.leave()
         began_ns = time.monotonic_ns()
@@ -350,6 +351,7 @@ class Replay:
             values += bound_values(traits.function)
         if SCALARS.issuperset(map(type, values)) and not history.local_root:
             digest = scalars_digest(values)
+        compared = None
         if digest and (known is None or known.spec.digest == digest):
             spec = history.next(kind, traits.name, digest)
             if len(values) > 3 and known is None:
@@ -359,6 +361,11 @@ class Replay:
             if compared.has_unchecked:
                 args, kwargs = workflows.unwrapped(args, kwargs)
             spec = self._next_with_objects(kind, traits.name, compared, (args, kwargs))
+        used = history.used_keys and history.used_keys.get(spec.path)
+        if used and used.digest != spec.digest and running.follows(OWN_KEYS):
+            compared = compared or StepArguments(traits.parameters, values)
+            if compared.compare(used, history.local_root).text:
+                history.with_used_keys.add(spec.number)
         if spec.number == history.shown_step:
             history.show_arguments(traits.parameters, *written)
         show_values = traits.show_values
@@ -494,6 +501,8 @@ class Replay:
         if spec.number in self.history.steps:
             earlier = self.history.steps[spec.number].earlier
         item = WorkflowItem(pickled=kept, step=spec.number, path=spec.path, inputs=len(spec.needs), earlier=earlier)
+        if spec.number in self.history.with_used_keys:
+            item = replace(item, has_used_key=True)
         blob = kept if isinstance(kept, Blob) else None
         return RemoteStep(spec, spec_number, items_encode([item])[0], blob, keys)
 

@@ -16,7 +16,7 @@ def save(attempt: AttemptRecord, value: object) -> None:
     _refuse_in_workflow()
     data = calls.encode_small(value, "checkpoint")
     if not attempt.job_id:
-        _local_checkpoint(attempt.key)[:] = data
+        _local_checkpoint(author_of(attempt).key)[:] = data
         return
     from tiflow.sdk import attempt_values  # most worker processes never need the client
 
@@ -31,7 +31,7 @@ def load(attempt: AttemptRecord) -> Any:
 
         data = attempt_values.load(author_of(attempt))
     else:
-        data = bytes(_local_checkpoint(attempt.key))
+        data = bytes(_local_checkpoint(author_of(attempt).key))
     if not data:
         return None
     return calls.decode(data)
@@ -56,6 +56,7 @@ def author_of(attempt: AttemptRecord) -> Author:
             "this thread belongs to none of the calls that share its process (calls_per_worker), so it cannot use "
             "checkpoints; start it with asyncio.to_thread or contextvars.copy_context().run"
         )
+    attempt = AttemptRecord._make(attempt)  # tiflow's own use of the key is no effect
     return Author(
         attempt.job_id, attempt.attempt, attempt.key, attempt.fence, attempt.step, attempt.task_index, attempt.digest
     )

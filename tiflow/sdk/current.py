@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from types import CoroutineType
 from typing import Any, Never
@@ -14,12 +15,38 @@ from tiflow.python.middleware import own_headers
 from tiflow.python.running import AttemptRecord, running_batch
 from tiflow.python.scheduled import scheduled_at
 from tiflow.spec.idempotency_keys import derive_key
+from tiflow.spec.model import OWN_KEYS
 
 
 class CurrentAttempt(AttemptRecord):
     """The running attempt of a call, returned by `tiflow.current`."""
 
     __slots__ = ()
+
+    @property
+    def key(self) -> str:
+        """A 32-character idempotency key. It is the same in all attempts of this call, even after a restore.
+
+        Raises `FailedPrecondition` if another effect may have used it: in the second plain call that reads it inside
+        one task, and in a step that a retry of its workflow repeats with other arguments.
+        """
+        own, call, readers = self[1:4], _inner_call.get(), _local_call.get() or running.key_readers
+        if readers.get(own) is running.EARLIER_RUN:
+            raise FailedPrecondition(
+                f"step {self.step} had this idempotency key before the retry, and now has other arguments or a "
+                "future that was computed again, so a service could ignore it; if it is the same effect, wrap the "
+                "changing argument in tiflow.unchecked(...), and otherwise start a new job"
+            )
+        if call is not None and running.follows(OWN_KEYS):
+            if readers is running.key_readers and own not in readers:
+                running.at_end_of_task().callback(readers.pop, own, None)
+            if readers.setdefault(own, call) is not call:
+                raise FailedPrecondition(
+                    "another plain call inside this task has read the same idempotency key, so a service would "
+                    "ignore this call; start the caller as a workflow, in which each call has its own key, or pass "
+                    'the outer key with a suffix as an argument, as in f"{tiflow.current().key}-{customer}"'
+                )
+        return super().key
 
     @property
     def checkpoint(self) -> Any:
@@ -90,16 +117,18 @@ class BatchAttempt(CurrentAttempt):
         return [first._replace(fence=fence, task_index=index) for fence, index in self.calls] or [first]
 
 
-#: describes a plain call of a task outside the cluster; created when the task first calls `current`
-_local_call: ContextVar[list[CurrentAttempt] | None] = ContextVar("local_call", default=None)
+#: the outermost call of a task outside the cluster: its "attempt", and its own version of `running.key_readers`
+_local_call: ContextVar[dict[object, Any] | None] = ContextVar("local_call", default=None)
+#: the innermost plain call of a task inside another task; only its identity matters
+_inner_call: ContextVar[dict[object, Any] | None] = ContextVar("inner_call", default=None)
 
 
 def current() -> CurrentAttempt:
     """Return a description of the attempt that is running this code.
 
     This also works in threads and asyncio tasks that the attempt has started. A plain call of a task inside another
-    task is part of the outer attempt, and so has the same `key`. Outside the cluster, each outermost call of a task
-    counts as a first attempt with a new key.
+    task is part of the outer attempt, so only one such call can read `key`. Outside the cluster, each outermost call
+    of a task counts as a first attempt with a new key.
     """
     if (calls := running_batch.get()) is not None:
         return _current_batch(calls)
@@ -126,9 +155,7 @@ def current() -> CurrentAttempt:
     call = _local_call.get()
     if call is None:
         return new
-    if not call:
-        call.append(new)
-    return call[0]
+    return call.setdefault("attempt", new)  # type: ignore[no-any-return]
 
 
 def _current_batch(calls: Sequence[tuple[int, int]]) -> BatchAttempt:
@@ -151,19 +178,20 @@ def stop_reason() -> str | None:
 
 
 def call_locally(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Call a function in this process, so that `current` returns one key during the whole call."""
-    if _local_call.get() is not None:
-        return function(*args, **kwargs)
-    with SetTo(_local_call, []):
+    """Make a plain call of a task, so that `current` can tell it from other plain calls."""
+    is_inner = _local_call.get() is not None or running.current() is not None or "TIFLOW_JOB_KEY" in task_variables()
+    variable = _inner_call if is_inner else _local_call
+    with SetTo(variable, {}) as call:
         value = function(*args, **kwargs)
-    if type(value) is CoroutineType and "TIFLOW_JOB_KEY" not in task_variables():
-        return _await_locally(value)
+    if type(value) is CoroutineType:
+        return _await_locally(value, variable, call)
     return value
 
 
-async def _await_locally(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    _local_call.set([])
+async def _await_locally(coroutine: Coroutine[Any, Any, Any], variable: ContextVar[Any], call: object) -> Any:
+    token = variable.set(call)
     try:
         return await coroutine
     finally:
-        _local_call.set(None)  # not `reset`: an abandoned coroutine is closed in another context
+        with suppress(ValueError):  # an abandoned coroutine is closed in another context
+            variable.reset(token)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, Self, TypeV
 from tiflow.base.context_variables import SetTo
 from tiflow.errors import InvalidArgument
 from tiflow.python.future import Future
-from tiflow.python.limits import KeyReader, check_plain_call
+from tiflow.python.limits import KeyReader, check_plain_call, is_callee
 from tiflow.python.many import rows_of
 from tiflow.python.middleware import refuse_headers
 from tiflow.python.runner import (
@@ -22,6 +22,7 @@ from tiflow.python.runner import (
     start_in_thread,
     wraps_workflow,
 )
+from tiflow.python.running import callee
 from tiflow.sdk.batches import Batched, check_conflicts, conflict_with
 from tiflow.sdk.current import call_locally
 from tiflow.sdk.runners import current_starter, current_submitter
@@ -75,7 +76,11 @@ class Task(Function, Generic[P, R_co]):
             if make_coroutine is not None:
                 return make_coroutine(self, args, kwargs)  # type: ignore[no-any-return]
             return runner.call(self, args, kwargs)  # type: ignore[no-any-return]
+        called_by_worker = callee.get()
         check_plain_call(self)
+        if called_by_worker is self or (called_by_worker is not None and is_callee(self, called_by_worker)):
+            callee.set(None)  # a recursive call is a plain call
+            return self._run_here(*args, **kwargs)  # type: ignore[no-any-return]
         if not in_plain_workflow.get():
             return call_locally(self._run_here, args, kwargs)  # type: ignore[no-any-return]
         from tiflow.replay.lost_changes import call_without_cluster  # most programs never need it

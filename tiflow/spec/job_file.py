@@ -33,6 +33,7 @@ from tiflow.spec.images import with_selector
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import (
     DEFAULT_PROJECT,
+    OWN_KEYS,
     STDLIB,
     Command,
     Files,
@@ -308,7 +309,7 @@ def _work(file: TasksFile, table: Mapping[str, Any], at: str, directory: Path | 
         path = file.path
         if path is None and directory is not None:
             path = (".",)
-        return Python(function=file.function, path=_import_path(path or (), directory), options=())
+        return Python(function=file.function, path=_import_path(path or (), directory), options=(), rules=OWN_KEYS)
     if not file.argv:
         raise InvalidArgument(
             f'{at}argv or function is missing; write argv = ["sleep", "1"], or function = "wordcount:count_words"'

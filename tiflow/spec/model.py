@@ -182,7 +182,9 @@ FIRST_RULES = 1  #: see `Python.rules`
 FILLED_KEYS = 2  #: the `unique` keys of decorators have placeholders, and steps must not lose `inputs` or `outputs`
 UNSET_FIELDS = 3  #: the models within the value of a typed signal keep their unset fields
 READ_ONLY_DATABASES = 4  #: the tasks of an app cannot write to SQLite files in the app's copy
-CURRENT_RULES = READ_ONLY_DATABASES
+OWN_KEYS = 4  #: a call cannot read an idempotency key that another effect may have used
+FAILING_EXITS = 5  #: `sys.exit(0)` is a failure. The `function` of a job file stays at the rules before this one
+CURRENT_RULES = FAILING_EXITS
 
 
 #: "never" is `fork = false`. Executors treat the other two alike, but stored versions contain both.
@@ -222,8 +224,8 @@ class Python(Record, frozen=True, tag="python", tag_field="work"):
     deployed: str = ""
     checks: CheckedRun | None = None  #: if set, this workflow runs no steps and only records a `steps.Verdict`
     input_jobs: tuple[InputJob, ...] = ()  #: see `tiflow.python.pickling.input_jobs`
-    #: The newest rules that the code follows, so that stored code keeps its behavior. It is set for deployed code and
-    #: for workflows, and the work that a workflow starts inherits it.
+    #: The newest rules that the code follows, so that stored code keeps its behavior. The work that a workflow
+    #: starts inherits it.
     rules: int = FIRST_RULES
     #: Tells functions with the same name apart, for example in two scripts; see `tiflow.python.identity`. It is
     #: set only if an option needs it.

@@ -442,6 +442,7 @@ class StepReply(Record, frozen=True):
     renewals: tuple[Renewal, ...] = ()  #: for the workflow function, with its first steps
     must_yield_slot: bool = False  #: whether other work should get the slot before the next timed step
     is_spare: bool = False  #: whether the function is in the spare process of its executor, where it runs no step
+    used_keys: tuple[StepSpec, ...] = ()  #: like `renewals`: the calls that retries have repeated with their keys
 
 
 EXIT: Final = StepReply(must_exit=True)

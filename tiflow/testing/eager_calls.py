@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 
 from tiflow.base.task_variables import call_variables
 from tiflow.python import calls, middleware, running
-from tiflow.python.exiting import is_successful_exit
 from tiflow.python.pickling import input_jobs
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.replay.data import WorkerStore, read_input_job
@@ -55,12 +54,7 @@ def call_function(function: Callable[..., Any], arguments: bytes) -> bytes:
         args, kwargs = pickle.loads(arguments)
     if middleware.installed:
         function = middleware.surrounded(function)
-    try:
-        value = running.run(function, *args, **kwargs)
-    except SystemExit as error:
-        if not is_successful_exit(error):
-            raise
-        value = None
+    value = running.run(function, *args, **kwargs)
     try:
         return calls.encode(value)
     except Exception as error:  # noqa: BLE001  whatever a __reduce__ raises

@@ -408,7 +408,8 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
         determinism.check_once(function)
         given = {"grace": GRACE, **given}
     applied = {name: value for name, value in given.items() if name not in _NOT_APPLIED}
-    work: Command | Python = with_identity(Python(f"{function.__module__}:{function.__qualname__}"), function, given)
+    name = f"{function.__module__}:{function.__qualname__}"
+    work: Command | Python = with_identity(Python(name, rules=CURRENT_RULES), function, given)
     checked: Command | Python = Python("any:function")
     if function.is_command:
         work = checked = commands.line_of(function).work()
@@ -418,7 +419,7 @@ def _spec_of(function: Function, given: dict[str, Any], *, is_call: bool) -> Job
     limits = parse_limits(with_own_limit(given, function).get("limit", []), "limit")
     task = replace(spec.task, work=work, limits=tuple(map(LimitUse, limits)))
     if function.is_workflow:
-        task = replace(task, work=replace(work, runs_as="workflow", rules=CURRENT_RULES))
+        task = replace(task, work=replace(work, runs_as="workflow"))
     return replace(spec, task=task, open=function.is_workflow)
 
 

@@ -75,7 +75,8 @@ def test_a_thread_can_wait_for_a_named_function_and_exit():
         root = tiflow.task("math:isqrt", calls_per_worker=2).submit(9).result()
         sys.exit(root - 3)
 
-    assert parent.start().result(WAIT_S) is None
+    with pytest.raises(tiflow.RemoteError, match="SystemExit: 0"):
+        parent.start().result(WAIT_S)
 
 
 def patch_threads():

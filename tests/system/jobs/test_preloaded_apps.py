@@ -235,8 +235,8 @@ def test_workers_do_not_silently_draw_the_same_numbers(app: App):
     assert "will draw the same numbers from the random generator in main.rng" in warning
     assert app.call("coupon")[1]
 
-    (warning,) = app.deploy(f"{COUPONS}\nimport celery\nshop = celery.Celery()", 'celery = "main:shop"')
-    assert "cannot be forked" in warning
+    warnings = app.deploy(f"{COUPONS}\nimport celery\nshop = celery.Celery()", 'celery = "main:shop"')
+    assert any("cannot be forked" in warning and "main.rng" in warning for warning in warnings)
 
     with pytest.raises(tiflow.errors.InvalidArgument, match='must be true, false or "always"'):
         app.deploy(settings='fork = "yes"')

@@ -148,7 +148,7 @@ def hasty():
     except TimeoutError:
         price = load("missing")
     tiflow.signal("go").result()
-    return transform(price)
+    return transform(tiflow.unchecked(price))
 
 @tiflow.workflow
 def regretting():

@@ -56,7 +56,7 @@ async def fail(name):
 
 @tasks.task
 def leave():
-    sys.exit("failed")
+    sys.exit(0)
 
 
 @tasks.task

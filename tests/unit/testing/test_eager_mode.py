@@ -415,12 +415,12 @@ def test_a_workflow_receives_only_values_of_the_type_of_its_signal(tiflow_eager)
         job.result()
 
 
-@pytest.mark.parametrize(("code", "state"), [(0, "succeeded"), (None, "succeeded"), (3, "failed"), ("", "failed")])
-def test_an_exit_has_the_outcome_that_it_has_in_a_worker(tiflow_eager, code, state):
+@pytest.mark.parametrize("code", [0, None, 3, ""])
+def test_an_exit_has_the_outcome_that_it_has_in_a_worker(tiflow_eager, code):
     leave = tiflow.task(sys.exit)
 
-    assert leave.start(code).wait().state == state
-    assert tiflow.workflow(lambda: leave(code)).start().wait().state == state
+    assert leave.start(code).wait().state == "failed"
+    assert tiflow.workflow(lambda: leave(code)).start().wait().state == "failed"
 
 
 def test_jobs_are_filtered_by_their_error(tiflow_eager):

@@ -20,7 +20,7 @@ from tiflow.python.commands import CommandLine
 from tiflow.python.pickling import pickler, versions
 from tiflow.python.specs import build_task_spec, current_directory, dependent_task_spec
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Attachment, Program, Python, TaskSpec
+from tiflow.spec.model import CURRENT_RULES, Attachment, Program, Python, TaskSpec
 from tiflow.spec.options import with_call_options
 from tiflow.spec.validate import check_task_spec, with_any_keys
 
@@ -140,6 +140,7 @@ class Templates:
 
     def _work(self, path: tuple[str, ...], current: Program, upload: Upload) -> tuple[Python, tuple[Attachment, ...]]:
         work = Python("", path, attached=True, program=current, cloudpickle=calls.CLOUDPICKLE, python=versions.PYTHON)
+        work = replace(work, rules=CURRENT_RULES)
         attachments = Attachments()
         if self.initializer is not None:  # as in a process pool, other calls must not see the initializer's effects
             packer = CallPacker(upload)

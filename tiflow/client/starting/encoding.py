@@ -25,6 +25,7 @@ from tiflow.rpc.request_timeouts import Wait
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.spec.failures import describe
 from tiflow.spec.model import (
+    CURRENT_RULES,
     ITEMS_PER_BLOCK,
     TASKS_PER_JOB_MAX,
     Attachment,
@@ -104,7 +105,7 @@ def function_work(
     name, pickled, own_path = _reference(function, packer, may_change=may_change)
     path = tuple(own_path if path is None else path)
     functions = (attachments.encode(pickled.pickled),) if pickled else ()
-    work = Python(name, path, functions, program=program.current(path))
+    work = Python(name, path, functions, program=program.current(path), rules=CURRENT_RULES)
     if isinstance(function, str):
         work = replace(work, options=())
     return work, pickled

@@ -41,7 +41,7 @@ from tiflow.exec.worker.protocol import shared_calls as protocol
 from tiflow.exec.worker.surroundings import streams
 from tiflow.exec.worker.thread_pool import ThreadPool
 from tiflow.python import event_loop, loop_state, middleware, progress, running
-from tiflow.python.exiting import exit_process, is_successful_exit
+from tiflow.python.exiting import exit_process
 from tiflow.python.pickling import script
 from tiflow.python.raised import is_failed_cleanup
 from tiflow.python.runner import is_async, resolved
@@ -340,7 +340,7 @@ class _WorkerCall(running.IdleHost):
             data = functions.encode_result(value, batch)
         except BaseException as error:
             await self._close(error)
-            if is_successful_exit(error, is_stopped=self.stopped):
+            if running.has_succeeded(error, is_stopped=self.stopped):
                 return _NONE
             raise
         await self._close(None)
@@ -415,7 +415,7 @@ class _WorkerCall(running.IdleHost):
             with running.at_end_of_task():
                 return entry(*arguments)
         except SystemExit as error:
-            if is_successful_exit(error, is_stopped=self.stopped):
+            if running.has_succeeded(error, is_stopped=self.stopped):
                 return _NONE
             raise
 

@@ -12,7 +12,7 @@ from tiflow.exec.worker.current import CurrentTask
 from tiflow.exec.worker.process import Withdrawn, Worker
 from tiflow.exec.worker.workflow_host import ProcessHost
 from tiflow.python import running
-from tiflow.python.exiting import exit_process, is_successful_exit
+from tiflow.python.exiting import exit_process
 from tiflow.spec.failures import CannotRun
 
 WITHDRAWN = End(None, 0)  #: the end of a task that has moved to another process; it is never published
@@ -77,7 +77,7 @@ class TaskRunner:
             with running.at_end_of_task():
                 value = running.in_new_context(function, *arguments)
         except SystemExit as error:
-            if not is_successful_exit(error, is_stopped=self._host.stopped):
+            if not running.has_succeeded(error, is_stopped=self._host.stopped):
                 raise
             value = _NONE
         finally:

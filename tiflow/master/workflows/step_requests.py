@@ -531,6 +531,7 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
         attempt_floor=update.attempt_floor,
         cancel_order=update.cancel_order,
         renewals=update.renewals,
+        used_keys=update.used_keys,
         is_spare=call.lease is not None and call.lease.seat.is_spare,
     )
 

@@ -206,6 +206,8 @@ class WorkflowRow(Record, frozen=True):
     #: The `order` when the workflow last moved to another version while calls of its steps were waiting. The call of
     #: an open step whose order is not higher still has the old code; see `actions.workflows.moved_calls`.
     moved_order: int = 0
+    #: The calls that had begun when a retry deleted them, and that keep their keys; see `repeated_steps.note_keys`.
+    used_keys: Annotated[tuple[StepSpec, ...], Since(5)] = ()
 
     @property
     def is_deleting_steps(self) -> bool:

@@ -13,6 +13,7 @@ from tiflow.spec.data.sources import with_items
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import (
     NO_TASK,
+    OWN_KEYS,
     Command,
     JobSpec,
     PlacementPolicy,
@@ -77,7 +78,9 @@ def test_a_python_job(tmp_path: Path):
     assert (spec.id, spec.priority, spec.labels) == ("words", 60, {"team": "a"})
     task = spec.task
     given = ("backoff", "grace", "retries", "selectors", "timeout")
-    assert task.work == Python("wordcount:count_words", (str(tmp_path), str(tmp_path / "lib")), options=given)
+    assert task.work == Python(
+        "wordcount:count_words", (str(tmp_path), str(tmp_path / "lib")), options=given, rules=OWN_KEYS
+    )
     assert (task.count, items(task)) == (3, ["a", {"b": 1}, [2, 3.5]])
     assert task.retry == RetryPolicy(attempts=5, backoff_s=2)
     assert (task.timeout_ms, task.grace_ms) == (30_000, 0)
@@ -187,7 +190,7 @@ def test_how_a_job_is_tried_again_and_when_it_fails(tmp_path: Path):
 def test_a_python_job_finds_its_function_beside_the_file(tmp_path: Path):
     spec = load_job(write(tmp_path, 'function = "a:b"'))
 
-    assert spec.task.work == Python("a:b", (str(tmp_path),), options=())
+    assert spec.task.work == Python("a:b", (str(tmp_path),), options=(), rules=OWN_KEYS)
 
 
 def test_items_come_from_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -457,7 +457,7 @@ async def test_a_forked_child_exits_like_a_program_and_stores_no_result(start, l
     assert not (executor.data_dir / "results/1").exists()
 
 
-async def test_exit_code_0_is_a_success_unless_the_task_was_stopped(start, leader, tasks, endings):
+async def test_exit_code_0_of_stored_code_is_a_success_unless_the_task_was_stopped(start, leader, tasks, endings):
     await start(leader)
 
     leader.assign(endings(1, "exit_with", 4, items=msgpack.encode([0, None, 2, ""])))

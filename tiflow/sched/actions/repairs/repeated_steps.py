@@ -23,6 +23,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.steps import AWAIT, CALL, CANCELED, END, JOB, SEND, SLEEP, Renewal, StepSpec
 
 RENEWALS_MAX = 1_000  #: a replay compares each step with all renewals of its workflow
+USED_KEYS_MAX = 2_000  #: they must fit into one reply
 _LAST_STEPS = 3  #: enough for END, the position of a cancellation, and the newest step that the function has taken
 
 
@@ -135,6 +136,20 @@ def with_renewals(renewals: Sequence[Renewal], steps: Iterable[Step]) -> tuple[R
         result[position] = replace(result[position], stop=ordinal + 1)
         positions[series, ordinal + 1] = position
     return tuple(result)
+
+
+def note_keys(state: State, uid: int, rewind: Rewind, specs: Sequence[StepSpec]) -> None:
+    """Remember the arguments with which calls have first had their keys, so that no others get these keys."""
+    if not specs or state.cluster_row.format < 5:
+        return
+    progress = state.workflows[uid]
+    used = {spec.path: spec for spec in progress.used_keys}
+    for spec in specs:
+        short = replace(spec, line="", needs=(), arguments=None)
+        if 0 < rewind.from_step <= max(spec.needs, default=0):  # a digest lacks the values of futures
+            used[spec.path] = replace(short, digest=0, argument_digests=b"")
+        used.setdefault(spec.path, short)
+    state.workflows.put(replace(progress, used_keys=tuple(used.values())[:USED_KEYS_MAX]))
 
 
 class Preview(Struct, frozen=True):

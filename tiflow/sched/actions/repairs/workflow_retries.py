@@ -100,7 +100,7 @@ def prepare(state: State, job: Call, how: WorkflowRetry) -> Call:
         state.workflows.put(replace(state.workflows[child.job.uid], rewind=child.rewind))
     if job.phase is Phase.SUCCEEDED:
         progress = state.workflows[job.uid]
-        state.workflows.put(replace(progress, renewals=(*progress.renewals, ALL_CALLS)))
+        state.workflows.put(replace(progress, renewals=(*progress.renewals, ALL_CALLS), used_keys=()))
         job = replace(job, repeats=job.repeats + 1, has_reported_success=False)
     begin_rewind(state, job.uid, move.rewind)
     return with_version(state, job, move.version)
@@ -232,6 +232,8 @@ def with_version(state: State, job: Call, version: str, by: str = "") -> Call:
 
 
 def begin_rewind(state: State, uid: int, rewind: Rewind) -> None:
+    if (interrupted := state.workflows[uid].local_step) is not None:  # it has no row
+        repeated_steps.note_keys(state, uid, rewind, [interrupted.spec])
     progress = state.workflows[uid]
     progress = replace(progress, cancel_order=0, holds_steps=False, local_step=None)
     state.workflows.put(replace(progress, rewind=rewind, awaits=0, crashed_step=0, crash=None))

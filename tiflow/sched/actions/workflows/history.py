@@ -9,7 +9,7 @@ from tiflow.sched.actions.lookup import is_app_paused, leased_call, runs_beside_
 from tiflow.sched.state.calls import Call, Kind, Outcome
 from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
-from tiflow.spec.steps import ANY, PAGE_BYTES, PAGE_STEPS, Renewal
+from tiflow.spec.steps import ANY, PAGE_BYTES, PAGE_STEPS, Renewal, StepSpec
 
 _size_of = attrgetter("size_bytes")
 
@@ -21,6 +21,7 @@ class Update(Struct, frozen=True):
     has_more: bool
     cancel_order: int  #: see `WorkflowRow`
     renewals: tuple[Renewal, ...]  #: see `WorkflowRow`; only in the first page
+    used_keys: tuple[StepSpec, ...]  #: like `renewals`
     losses: int  #: how often the function was lost with its executor since its newest step began
     crashed_step: int  #: a step that has killed an earlier process, and is not recorded yet; otherwise 0
     crash: Outcome | None  #: how that process has died
@@ -54,12 +55,12 @@ def read(state: State, uid: int, fence: int, after: int) -> Update | None:
         changed = (state.steps[uid, number] for _, _, number in keys)
         steps = next(in_parts(changed, _size_of, PAGE_BYTES, PAGE_STEPS), [])
         has_more = len(steps) < len(keys)
-    renewals = () if after else progress.renewals
+    renewals, used_keys = ((), ()) if after else (progress.renewals, progress.used_keys)
     crashed_step, crash = progress.crashed_step, progress.crash
     if (uid, crashed_step) in state.steps:
         crashed_step, crash = 0, None
     losses, floor = len(workflow.lost_on) + progress.forgiven_losses, progress.attempt_floor
-    return Update(steps, has_more, progress.cancel_order, renewals, losses, crashed_step, crash, floor)
+    return Update(steps, has_more, progress.cancel_order, renewals, used_keys, losses, crashed_step, crash, floor)
 
 
 def is_outdated(state: State, workflow: Call) -> bool:

@@ -13,6 +13,7 @@ from tiflow.sched.actions.workflows import signals, steps
 from tiflow.sched.state.calls import Code, Outcome
 from tiflow.sched.state.parts import Chore, Rewind, Step
 from tiflow.sched.state.state import State
+from tiflow.spec.steps import CALL
 
 
 def rewind_slice(state: State, chore: Chore) -> None:
@@ -63,6 +64,8 @@ def _delete_repeated(state: State, uid: int, rewind: Rewind, some_steps: list[St
         elif chosen.is_later(step.newest_at_end):  # the steps that take these numbers next may react to this step
             state.steps.put(replace(step, newest_at_end=rewind.from_step - 1))
 
+    calls_begun = (step for step in deleted if step.spec.kind == CALL and (step.attempts or step.outcome is None))
+    repeated_steps.note_keys(state, uid, rewind, [step.spec for step in calls_begun if not chosen.renews(step)])
     renewed = [step for step in deleted if chosen.renews(step)]
     if renewed:
         progress = state.workflows[uid]

@@ -34,6 +34,6 @@ def next_round_slice(state: State, uid: int) -> None:
         state.chores.put(Chore(uid, Work.NEXT_ROUND))
         return
     steps.renumber_step(state, last, last.spec.for_next_round())
-    progress = replace(state.workflows[uid], continues=0, crashed_step=0, crash=None, renewals=())
+    progress = replace(state.workflows[uid], continues=0, crashed_step=0, crash=None, renewals=(), used_keys=())
     state.workflows.put(replace(progress, attempt_floor=progress.highest_attempt))
     steps.wake(state, uid)
