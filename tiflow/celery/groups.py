@@ -133,6 +133,7 @@ class _Buffer:
             for job_id, (_, argument, function) in self._members.items():
                 function._add(batch, (argument,), {})
                 batch.waiting[-1].on_answer = partial(self._record, job_id)
+                batch.waiting[-1].digested = None  # a taken id is harmless, so no other digest is tried
             batch.send()
         finally:
             batch.release()

@@ -5,7 +5,6 @@ import logging
 import os
 import pickle
 import uuid
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -85,8 +84,7 @@ def start_on_commit(task: Any, /, *args: Any, using: str | None = None, **kwargs
     still rolls the transaction back.
 
     With ``"tiflow.django.outbox"`` in INSTALLED_APPS, the call is written in the transaction, so it survives crashes
-    and outages. Its job starts in the background. A call that the outbox cannot hold, such as a call with `unique`,
-    causes a RuntimeWarning, and is started as if there were no outbox.
+    and outages. Its job starts in the background.
 
     Without the outbox, cluster errors are raised after the commit, once all other calls of the transaction have been
     started. A process that dies just after the commit starts nothing.
@@ -97,12 +95,13 @@ def start_on_commit(task: Any, /, *args: Any, using: str | None = None, **kwargs
             transaction. If the task has a parameter with this name, pass that argument by position.
 
     Returns:
-        The id that the job will have. With the option `unique`, the call may join a job with another id instead.
+        The id that the job will have. Without the outbox, a call with `unique` may join another job instead.
 
     Raises:
         ImproperlyConfigured: TIFLOW_APP is not set, and the task has no `setup` option.
         InvalidArgument: The arguments do not match the function's signature, cannot be pickled, or exceed the
-            outbox's 1 MiB. Or several databases have an open transaction, and `using` is not set.
+            outbox's 1 MiB. The outbox cannot hold the call, for example because it has `unique`. Or several
+            databases have an open transaction, and `using` is not set.
         TypeError: `task` is not a task, or an argument of a Django task is not a JSON value.
     """
     call: PreparedCall
@@ -115,31 +114,23 @@ def start_on_commit(task: Any, /, *args: Any, using: str | None = None, **kwargs
 
 
 def start_with_transaction(call: PreparedCall, using: str | None) -> None:
-    """Write a call to the outbox, or else start it after the commit."""
+    """Write a call to the outbox if it is installed, or else start it after the commit."""
     if using is None:
         connection = _connection_to_wait_for()
     else:
         _check_using(call.task, call.arguments[0])
         connection = connections[using]
 
-    name, outbox = call.task.__name__, installed_outbox()
+    outbox = installed_outbox()
     if outbox is not None:
         obstacle = outbox.find_obstacle(connection, call.task, call.queue_options)
-        if not obstacle:
-            outbox.write(connection, call.id, call.task, call.arguments, call.announce)
-            return
-        warn_of_bypass(name, obstacle, stacklevel=3)
-
-    if connection is None:
+        if obstacle:
+            raise InvalidArgument(obstacle)
+        outbox.write(connection, call.id, call.task, call.arguments, call.announce)
+    elif connection is None:
         call.start()
     else:
-        connection.on_commit(_Start(connection, f"{name} (job {call.job_id})", call.start))
-
-
-def warn_of_bypass(name: str, obstacle: str, stacklevel: int) -> None:
-    """`stacklevel` counts from the caller of this function."""
-    message = f"{name} bypasses the outbox, so a crash or an outage can lose the call: {obstacle}"
-    warnings.warn(message, RuntimeWarning, stacklevel=stacklevel + 1)
+        connection.on_commit(_Start(connection, f"{call.task.__name__} (job {call.job_id})", call.start))
 
 
 def _prepare(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PreparedCall:

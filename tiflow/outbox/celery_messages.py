@@ -38,10 +38,6 @@ def new_row(one: Captured, keys: Keys, *, data_only: bool = False) -> Row:
     return signed(Row(uuid.uuid4().hex, one.job_id, f"{one.broker.app}/{name}", now_ms(), call.encode()), keys)
 
 
-def send_now(one: Captured) -> None:
-    sending.start(one.broker, Message.decode(one.message), one.job_id)
-
-
 def function_for(client: Client, row: Row, message: bytes, options: dict[str, Any]) -> NamedFunction:
     """Return the function that runs the message of a row, with the current options of the message's queue."""
     sender = broker_of_app(client, row.task.partition("/")[0])

@@ -78,13 +78,19 @@ class Delivery:
         delivered, failed = [], []
         for row in rows:
             error = outcomes[row.id]
-            if error is None or isinstance(error, AlreadyExists):
+            if error is None or (isinstance(error, AlreadyExists) and self._owns_id(row)):
                 delivered.append(row.id)
             else:
                 failed.append((row, error))
         if delivered:
             table.delete(delivered)
         return failed
+
+    def _owns_id(self, row: Row) -> bool:
+        """Whether a job with the id can only be this call. An id that the user chose may belong to another call."""
+        if row.job_id == row.id:
+            return True
+        return verified_call(row, self.keys, data_only=self.data_only).target == CELERY_TARGET
 
     def _start(self, rows: Sequence[Row], outcomes: _Outcomes, sent: set[str]) -> None:
         """Add the outcome of at least one row. Even after an error, `sent` gains the rows that may have a job."""
@@ -158,7 +164,10 @@ class Delivery:
             return
         with suppress(NotFound):
             self.client.job(names.qualified(row.job_id, names.project_in(row.task, ""))).info()
-            raise AlreadyExists(f"job {row.job_id} exists")
+            raise AlreadyExists(
+                f"job {row.job_id} already exists, and the row is older than its `keep`; if that job has made this "
+                "call, delete the row, and otherwise delete the job and retry with allow_old=true"
+            )
         raise InvalidArgument(
             "the row is older than the `keep` of its job, so the job may have run already; if so, delete the row, "
             "and otherwise retry with allow_old=true"

@@ -121,7 +121,7 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
             commit(flow.options(id="expired-flow", expires="1h"), "a", crash=True)
             commit(measure.options(id="delayed", delay="90m", expires="1h"), "a", crash=True)
         commit(measure.options(id="twice"), "a", crash=True)
-        commit(measure.options(id="twice"), "b", crash=True)
+        commit(measure.options(id="twice"), "a", crash=True)
         commit(measure, bytes(60_000), crash=True, count=30)
         commit(tiflow.task("tasks:unknown").options(id="unknown"), crash=True)
         commit(tiflow.task("tasks:measure").options(id="wrong"), 1, 2, crash=True)
@@ -143,6 +143,24 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
             app.job(id).result()
     app.job("expired").retry()
     assert [app.job(id).result() for id in ("expired", "delayed")] == [1, 1]
+
+
+def test_a_row_whose_id_belongs_to_another_call_is_kept_until_the_id_is_free(app):
+    app.write('commit(measure.options(id="refund"), {"a"})')
+    assert app.job("refund").result() == 1
+
+    errors = app.write("""
+        commit(measure.options(id="refund"), {"a"}, crash=True)
+        commit(measure.options(id="refund"), {"a", "b"})
+    """)
+
+    assert "different arguments" in errors
+    with pytest.raises(Exception, match=r"refused rows: 1.*different arguments"):
+        app.run("tiflow_outbox_retry")
+    assert app.sql("SELECT job_id, retry_at_ms > 0 FROM tiflow_outbox") == [("refund", True)]
+    app.job("refund").delete()
+    assert app.run("tiflow_outbox_retry") == 1
+    assert app.job("refund").result() == 2
 
 
 def test_a_row_that_outlives_its_job_does_not_start_again(app):

@@ -13,12 +13,12 @@ from tiflow.errors import InvalidArgument
 from tiflow.sqlalchemy import Outbox
 
 DJANGO = """
-import warnings
 from unittest.mock import patch
-import celery, django
+import celery, django, pytest
 from django.conf import settings
 from django.core import checks
 from django.db import connection, transaction
+from tiflow.errors import InvalidArgument
 
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 settings.configure(SECRET_KEY="key", INSTALLED_APPS=["tiflow.django.outbox"], DATABASES={"default": database})
@@ -41,12 +41,13 @@ for broker, is_eager in [("redis://", False), ("tiflow://shop", True)]:  # no ta
         delay.assert_called_once_with("a")
 
 app.conf.update(broker_url="tiflow://shop?masters=127.0.0.1:1", task_always_eager=False)
-with patch("tiflow.celery.sending.start") as start, warnings.catch_warnings(record=True) as caught:
-    with transaction.atomic():
+with transaction.atomic():
+    with pytest.raises(InvalidArgument, match="at most 1 MiB"):
         task.delay_on_commit("a" * (1 << 20))
-        start.assert_not_called()
-    start.assert_called_once()
-assert "send bypasses the outbox" in str(caught[-1].message)
+    settings.TIFLOW_OUTBOX_DATABASES = ["orders"]
+    with pytest.raises(InvalidArgument, match="add it to TIFLOW_OUTBOX_DATABASES"):
+        task.delay_on_commit("a")
+    assert not connection.run_on_commit
 """
 
 
@@ -99,6 +100,6 @@ def test_an_eager_task_runs_after_its_commit_and_other_brokers_are_refused(outbo
             outbox.start(session, new_task("memory://"), 1)
 
 
-def test_django_warns_of_sqlite_and_sends_after_the_commit_what_the_outbox_cannot_hold():
+def test_django_warns_of_sqlite_and_refuses_what_the_outbox_cannot_hold():
     done = subprocess.run([sys.executable, "-c", DJANGO], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

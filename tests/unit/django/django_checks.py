@@ -237,18 +237,18 @@ def check_that_a_row_holds_the_options_of_its_queue():
         assert describe.get_result(result.id).return_value[1] == "video"
 
 
-def check_that_a_call_which_does_not_fit_the_outbox_warns_and_starts_after_the_commit():
+def check_that_a_call_which_does_not_fit_the_outbox_is_refused_before_the_commit():
     cases = [
         (note.options(unique="key"), "default", "unique"),
         (note.options(keep="1h"), "default", "keep = 3600s"),
+        (note.options(timeout=5), "default", "timeout: a call in the outbox has only"),
         (note, "orders", "TIFLOW_OUTBOX_DATABASES"),
     ]
     with with_outbox("default"):
         for task, alias, reason in cases:
-            with transaction.atomic(using=alias), pytest.warns(RuntimeWarning, match=reason):  # noqa: PT031
+            with transaction.atomic(using=alias), pytest.raises(InvalidArgument, match=reason):
                 start_on_commit(task, reason)
-                assert (started, count_rows()) == ([], 0)
-            assert started.pop() == reason
+            assert (started, count_rows()) == ([], 0)
 
 
 def main():

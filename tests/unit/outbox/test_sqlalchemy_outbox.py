@@ -219,11 +219,18 @@ def test_a_replayed_row_does_not_run_again(client, outbox):
         assert outbox._retry(allow_old=True) == 1
 
 
-def test_a_repeated_id_starts_one_job(client, outbox):
-    for value in (1, 1, 2):
-        assert leave(outbox, note.options(id="receipt-7"), value) == "receipt-7"
+def test_a_repeated_id_starts_one_job_and_another_call_with_it_is_kept(client, outbox):
+    for _ in range(2):
+        assert leave(outbox, note.options(id="receipt-7"), 1) == "receipt-7"
+    assert outbox._sweep() == 2
+    leave(outbox, note.options(id="receipt-7"), 2)
 
-    assert (outbox._sweep(), len(started)) == (3, 1)
+    for _ in range(2):  # the second time, the row is older than its `keep`
+        with pytest.raises(OutboxError, match="job receipt-7 already exists"):
+            outbox._retry()
+        assert started == [1]
+        assert len(rows(outbox)) == 1
+        client.skip_time("8d")
 
 
 def test_a_delay_counts_from_the_writing(client, outbox):

@@ -68,7 +68,7 @@ class _Sending(Struct):
     def try_next_digest(self) -> bool:
         """After AlreadyExists, give the request another digest that a stored job may have for the same
         arguments. Return False if none is left. The original digest comes last, so the caller sees its refusal."""
-        if self.job.digested is None or self.job.on_answer is not None:
+        if self.job.digested is None:
             return False
         request: Any = self.request
         if self.digests is None:

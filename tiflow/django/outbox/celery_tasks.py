@@ -5,9 +5,8 @@ from functools import cache, partial, wraps
 from typing import Any
 
 from celery.contrib.django.task import DjangoTask
-from django.db import DEFAULT_DB_ALIAS, transaction
+from django.db import DEFAULT_DB_ALIAS
 
-from tiflow.django.commit import warn_of_bypass
 from tiflow.django.outbox.databases import aliases, missing_table, outbox
 from tiflow.errors import InvalidArgument
 from tiflow.outbox.writing import has_tiflow_broker, is_celery_eager
@@ -26,8 +25,7 @@ def _through_outbox(original: Callable[..., None], method: str) -> Callable[...,
         if is_celery_eager(task.app) or not has_tiflow_broker(task.app):
             original(task, *args, **kwargs)
         elif DEFAULT_DB_ALIAS not in aliases():  # Celery always waits for this database
-            warn_of_bypass(task.name, missing_table(DEFAULT_DB_ALIAS), stacklevel=3)
-            original(task, *args, **kwargs)
+            raise InvalidArgument(missing_table(DEFAULT_DB_ALIAS))
         else:
             _write(task.app, partial(getattr(task, method), *args, **kwargs))
 
@@ -38,13 +36,7 @@ def _write(app: Any, send: Callable[[], Any]) -> None:
     from tiflow.outbox import celery_messages
 
     _, messages = celery_messages.capture(app, send)
-    for message in messages:
-        try:
-            row = celery_messages.new_row(message, outbox._keys(), data_only=outbox._data_only)
-        except InvalidArgument as error:  # this call has worked before the outbox was installed
-            if outbox._data_only:  # the masters would refuse the message too, but only after the commit
-                raise
-            warn_of_bypass(message.task, str(error), stacklevel=4)
-            transaction.on_commit(partial(celery_messages.send_now, message))
-        else:
-            outbox.insert(DEFAULT_DB_ALIAS, row, client=message.broker.client)
+    # A refusal of one message must not leave the rows of the others.
+    rows = [celery_messages.new_row(message, outbox._keys(), data_only=outbox._data_only) for message in messages]
+    for message, row in zip(messages, rows, strict=True):
+        outbox.insert(DEFAULT_DB_ALIAS, row, client=message.broker.client)
