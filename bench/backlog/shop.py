@@ -141,12 +141,15 @@ class Shop:
         time.sleep(duration_s)
         return 100 * (cpu_s(pids) - before_s) / duration_s
 
+    def roll_back(self) -> None:
+        self.client.apps.rollback("shop", self.client.apps.get("shop").versions[1].id)
+
     def request_times_ms(self) -> dict[str, float]:
         http = Http.of(self.cluster, self.leader())
         call_ms = _median_ms(lambda: self.client.function("shop/ping").start().result(), PAGE_JOBS)
         return {
             "a deploy": _median_ms(self.deploy),
-            "a rollback": _median_ms(lambda: self.client.apps.rollback("shop")),
+            "a rollback": _median_ms(self.roll_back),
             "`tiflow status`": _median_ms(lambda: self.cluster.cli("status"), rounds=3),
             "the dashboard": _median_ms(lambda: [http("GET", path) for path in PAGES]),
             "a call of another function": call_ms,

@@ -177,6 +177,8 @@ def test_a_rollback_and_a_bulk_retry_repair_failed_calls(person: Person, visit, 
     expect(dialog).to_contain_text("Change file tasks.py")
     dialog.get_by_role("button", name="Roll back").press("Enter")
     person.sees(f"Version {good}")
+    expect(person.main.get_by_role("button", name="Restore")).to_have_count(1)
+    expect(person.main.get_by_role("button", name="Roll back")).to_have_count(0)
     for verb in ("Pause", "Resume"):
         person.chooses(f"{verb} pay")
         dialog.get_by_role("button", name=verb).press("Enter")

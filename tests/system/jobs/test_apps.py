@@ -232,8 +232,9 @@ def follow(user{0}):
     assert re.match(r"news/follow.*argument for language; 1 of its unfinished workflows", of_workflow)
     run.signal("end")
     run.result()
-    assert client.apps.rollback("news").warnings == ()
-    assert client.apps.rollback("news").warnings == (of_schedule,)
+    done = client.apps.rollback("news")
+    assert done.warnings == ()
+    assert client.apps.rollback("news", done.previous).warnings == (of_schedule,)
     client.schedules.delete("weekly-7")
     continued.cancel()
 

@@ -95,6 +95,25 @@ def test_a_rollback_moves_the_runs_that_fit_and_lists_the_others(cluster: Cluste
     unaffected.cancel(force=True)
 
 
+def test_a_second_rollback_never_restores_the_bad_version(cluster: Cluster, tmp_path: Path):
+    client = cluster.client()
+    good, bad = deploy(client, tmp_path / "app", "twice", GOOD, BAD)
+    client.apps.rollback("twice")
+
+    second = cluster.cli("app", "rollback", "twice")
+    assert second.returncode != 0
+    assert f"`tiflow app rollback twice {bad}` undoes it" in second.stderr
+    replaces = client.apps.get("twice").revision
+    for body in ({"replaces": replaces}, {"replaces": replaces, "version": ""}):
+        assert Http.of(cluster).send("POST", "apps/twice/rollback", body)[0] in (400, 404)
+    assert deploy(client, tmp_path / "app", "twice", GOOD) == [good]  # as CI does after the revert
+    with pytest.raises(FailedPrecondition, match="already rolled back"):
+        client.apps.rollback("twice")
+    assert client.apps.get("twice").version == good
+
+    assert client.apps.rollback("twice", bad).version == bad
+
+
 def test_an_interrupted_rollback_continues_and_waits_for_a_running_workflow(cluster: Cluster, tmp_path: Path):
     client, gate = cluster.client(), tmp_path / "gate"
     good, bad = deploy(client, tmp_path / "app", "again", GOOD, BAD)

@@ -149,8 +149,8 @@ def rollback(name: str, version: str, move_runs: bool, timeout_s: float, dry_run
     it, as with `tiflow job upgrade`, and those that cannot move are listed with a remedy. Waiting calls of a
     function that the version lacks will fail; --dry-run warns about them.
 
-    VERSION defaults to the previously current version. With VERSION, the command is safe to repeat, and continues
-    with the workflows that are left.
+    VERSION defaults to the previously current version, but is required to undo a rollback. With VERSION, a repeated
+    command continues with the workflows that are left.
 
     \b
     Example: tiflow app rollback shop

@@ -58,10 +58,11 @@ def _previous_version(name: str, app: AppInfo) -> str:
     if len(app.versions) < 2:
         raise FailedPrecondition(f"app {name} has no earlier version")
     previous = app.versions[1]
-    # Someone who repeats an interrupted rollback does not want to return to the bad version.
-    if previous.jobs and app.deploys and app.deploys[0].is_rollback:
+    # Someone who repeats a rollback does not want to return to the bad version, even if the good one was redeployed.
+    last_change = next((one for one in app.deploys if one.version != one.previous), None)
+    if last_change is not None and last_change.is_rollback:
         raise FailedPrecondition(
-            f"app {name} was already rolled back, and jobs still use the withdrawn version, so name a version: "
+            f"app {name} was already rolled back, so name a version: "
             f"`tiflow app rollback {name} {app.version}` continues that rollback, and "
             f"`tiflow app rollback {name} {previous.id}` undoes it"
         )
@@ -213,7 +214,7 @@ class Apps:
         Raises:
             NotFound: There is no such app or version.
             FailedPrecondition: The app has only one version, or a concurrent deploy finished first. Or `version` is
-                missing, and the call would undo a rollback that has left jobs on the withdrawn version.
+                missing, and the call would undo a rollback.
         """
         check_type("version", version, str)
         check_type("move_runs", move_runs, bool)

@@ -88,7 +88,7 @@ function LeftRuns({ runs }) {
 }
 
 /** `replaces` makes the request fail if someone has deployed since the dialog was opened. */
-async function rollBack(app, version) {
+async function rollBack(app, version, isUndo) {
   const path = pathOf("apps", app.name, "rollback");
   const body = { version, replaces: app.revision };
   try {
@@ -99,12 +99,12 @@ async function rollBack(app, version) {
       Also move ${plural(workflows, "unfinished workflow")}
     </label>`;
     confirm({
-      title: `Roll ${app.name} back to ${version}?`,
+      title: isUndo ? `Restore the withdrawn version ${version}?` : `Roll ${app.name} back to ${version}?`,
       text: [
         "New and waiting calls will use this version. A workflow can move to it if its steps fit.",
         ...warnings.map((warning) => `${warning}.`),
       ].join(" "),
-      verb: "Roll back",
+      verb: isUndo ? "Restore" : "Roll back",
       form: () => html`<${Changes} changes=${changes} />${workflows > 0 && choice}`,
       async run(values, key) {
         const move_runs = !workflows || Boolean(values.move_runs);
@@ -173,8 +173,11 @@ function History({ app }) {
   const action = (one) => {
     const id = newest(one)?.id;
     if (id === app.version) return html`<${State} of="active">Current<//>`;
+    // Whoever looks for "Roll back" must not find it beside the version that a colleague has just withdrawn.
+    const isUndo = app.deploys.find(({ previous }) => previous === id)?.is_rollback;
+    const [text, of] = isUndo ? ["Restore", id] : ["Roll back", `to ${id}`];
     return (
-      id && html`<${Action} needs="submitter" text="Roll back" of="to ${id}" onClick=${() => rollBack(app, id)} />`
+      id && html`<${Action} needs="submitter" text=${text} of=${of} onClick=${() => rollBack(app, id, isUndo)} />`
     );
   };
   const link = (one) =>
