@@ -331,6 +331,8 @@ def _setup_times(state: State) -> Iterator[int]:
             yield first.at_ms
     for token in filter(is_lasting, state.tokens.values()):
         yield token.revoked_at_ms or token.created_at_ms
+    for secret in state.secrets.values():
+        yield secret.changed_at_ms
     for destination in state.destinations.values():
         yield destination.added_at_ms
 

@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import threading
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, patch
@@ -14,7 +15,7 @@ from tiflow.base.files import atomic_writer
 from tiflow.config.master import BackupConfig, MasterConfig
 from tiflow.master.backups import backup_file, scheduled_backups
 from tiflow.master.backups.scheduled_backups import ScheduledBackups
-from tiflow.sched.state.access import BY_LOGIN, AccessToken
+from tiflow.sched.state.access import BY_LOGIN, AccessToken, Secret
 from tiflow.sched.state.cluster import App, Bounds, Deploy
 from tiflow.sched.state.state import State
 
@@ -80,16 +81,18 @@ async def test_an_incomplete_backup_is_repeated_without_displacing_the_history(t
         ("deploys", Deploy("shop", 2, "v2", at_ms=NOW_MS + 1), []),
         ("tokens", AccessToken("id", b"", "web", "caller", created_at_ms=NOW_MS + 1), [1]),
         ("tokens", AccessToken("id", b"", "ann", "admin", by=BY_LOGIN, created_at_ms=NOW_MS + 1), []),
+        ("secrets", Secret("default/db", "key", b"", changed_at_ms=NOW_MS + 1), [1]),
+        ("secrets", Secret("default/db", "key", b"", changed_at_ms=NOW_MS - 1), []),
     ],
 )
-async def test_a_backup_follows_a_first_deploy_and_a_new_token(tmp_path: Path, monkeypatch, table, row, minutes):
+async def test_a_backup_follows_a_first_deploy_a_token_and_a_secret(tmp_path: Path, monkeypatch, table, row, minutes):
     monkeypatch.setattr(backup_file, "save", save_sparsely)
     master = leader(tmp_path)
     await master.backups.attempt()
 
     master.state.apps.load([("shop", None, App("shop", ("v1",), 1))])
-    key = row.id if table == "tokens" else (row.app, row.number)
-    getattr(master.state, table).load([(key, None, row)])
+    key = {"deploys": attrgetter("app", "number"), "tokens": attrgetter("id"), "secrets": attrgetter("name")}[table]
+    getattr(master.state, table).load([(key(row), None, row)])
 
     assert await minutes_with_backups(master, range(1, 5)) == minutes
 
