@@ -5,7 +5,8 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/../.." && pwd)
 export TIFLOW_IMAGE=${TIFLOW_IMAGE:-dataflow:test}
 READY_S=${READY_S:-120}
-DATA=${TIFLOW_DATA:-/tmp/df/master}
+DATA=${TIFLOW_DATA:-volumes} # a directory, or the word for Docker's volumes
+OLD_DATA=/tmp/df/master      # the default of earlier releases
 CLUSTERS=deployments/engine/docker-compose
 SETTINGS=${XDG_CONFIG_HOME:-${HOME:-}/.config}/tiflow
 TOKENS=$SETTINGS/tokens # where clients look for their token and the CA
@@ -20,14 +21,14 @@ Usage: run-engine.sh COMMAND
   deploy FILE...    start the cluster in docker-compose FILE and wait until it is ready; if a cluster is running, change
                     it to match FILE (the number of masters cannot change); save a token and a context for you
                     in $SETTINGS
-  stop FILE...      stop the cluster and remove its containers, keys, MySQL data, token and context; Raft data stays
-                    in $DATA
+  stop FILE...      stop the cluster and remove its containers, keys, MySQL data, token and context, and all jobs
+                    unless they are in TIFLOW_DATA
   logs [FILE...]    show and follow the output of all containers
 
 FILE is relative to the current directory or to the root of the repository. For example:
   ../run-engine.sh deploy ./deployments/engine/docker-compose/3m1e.yaml
 
-Environment variables: TIFLOW_DATA (directory for the Raft data; many systems empty the default at boot),
+Environment variables: TIFLOW_DATA (directory for the data of the masters, in place of Docker's volumes),
 TIFLOW_IMAGE, TIFLOW_MYSQL_IMAGE, READY_S (seconds to wait).
 USAGE
 }
@@ -105,7 +106,7 @@ build_local() {
 
 deploy() {
     [[ $READY_S =~ ^[1-9][0-9]*$ ]] || fail "READY_S = $READY_S: must be a whole number of seconds, such as 120"
-    [[ $DATA = /* ]] || fail "TIFLOW_DATA = $DATA: must be an absolute path, such as /var/lib/tiflow-compose"
+    [[ ${TIFLOW_DATA:-/} = /* ]] || fail "TIFLOW_DATA = $DATA: must be an absolute path, such as /var/lib/tiflow-compose"
     find_files "$@"
     need_docker
     need_compose
@@ -261,8 +262,22 @@ check_data() {
     wanted=$(sed -n 's/^ *tiflow.data: //p' <<<"$CONFIG")
     DATA=${wanted:-$DATA}
     used=$(containers '{{.Label "tiflow.data"}}' | sort | tail -n 1)
-    [ -z "$used" ] || [ "${used%/}" = "${DATA%/}" ] ||
-        fail "TIFLOW_DATA = $DATA: the deployed cluster has its data in $used; set TIFLOW_DATA=$used, or move the data (docs/operate/docker-compose.md)"
+    if [ -z "$used" ]; then
+        [ "$DATA" != volumes ] || [ ! -d "$OLD_DATA/1" ] ||
+            fail "$OLD_DATA has the data of a cluster, which a reboot may delete: to keep its jobs, run \`sudo mv -T $OLD_DATA /var/lib/tiflow-compose\` and set TIFLOW_DATA=/var/lib/tiflow-compose; to delete them, run \`sudo rm -rf $OLD_DATA\`"
+    elif [ "$used" = volumes ]; then
+        # the volumes are empty if `prepare` has refused them
+        [ "$DATA" = volumes ] || [ -z "$(identities volumes 1)" ] ||
+            fail "TIFLOW_DATA = $DATA: the deployed cluster has its data in Docker's volumes; unset TIFLOW_DATA"
+    elif [ "${used%/}" != "${DATA%/}" ]; then
+        fail "the deployed cluster has its data in $used, not in $DATA; set TIFLOW_DATA=$used, or move the data (docs/operate/docker-compose.md)"
+    fi
+}
+
+# Prints the command that deletes the cluster and its jobs.
+removal() {
+    printf '%s' "$0 stop $FILES"
+    [ "$DATA" = volumes ] || printf ' && sudo rm -rf %q' "$DATA"
 }
 
 # Prints what to do about a cluster that is not ready. Masters exit if they cannot use their data.
@@ -272,7 +287,7 @@ advice() {
         grep -qvE ' (exited|restarting)' <<<"$states"; then
         echo "keep the data in $DATA, correct the cause and deploy again"
     else
-        echo "all masters have exited; if their logs say that $DATA has data of an earlier cluster, and you do not need its jobs: \`run-engine.sh stop $FILES\`, sudo rm -rf $DATA"
+        echo "all masters have exited; if their logs say that their data is of an earlier cluster, and you do not need its jobs: \`$(removal)\`"
     fi
 }
 
@@ -288,20 +303,29 @@ check_running() {
     [ -z "$gone" ] || echo "removing services that are not in $FILES: $gone"
 }
 
-# Refuses the data of a cluster with another number of masters. Only the masters and root can read that data, so a
+# Prints the identities of the first $2 masters that have data in $1. Only the masters and root can read that data, so a
 # container reads it.
+identities() {
+    local mount=$1:/masters
+    if [ "$1" = volumes ]; then
+        docker volume inspect "${PROJECT}_master-1" >/dev/null 2>&1 || return 0
+        mount=${PROJECT}_master-1:/masters/1
+    fi
+    # fails if there is no data yet
+    docker run --rm --network none --user 0:0 --volume "$mount:ro" --entrypoint sh "$TIFLOW_IMAGE" \
+        -c "cat /masters/[1-$2]/raft/identity.json" 2>/dev/null || true
+}
+
+# Refuses the data of a cluster with another number of masters.
 check_members() {
     grep -q '^ *tiflow.data: ' <<<"$CONFIG" || return 0
-    local wanted found identities members
+    local wanted found members
     wanted=$(grep -c '^server-master-' <<<"$SERVICES")
-    # fails if there is no data yet
-    identities=$(docker run --rm --network none --user 0:0 --volume "$DATA:/masters:ro" --entrypoint sh "$TIFLOW_IMAGE" \
-        -c "cat /masters/[1-$wanted]/raft/identity.json" 2>/dev/null) || return 0
     while read -r members; do
         found=$(awk -F , '{ print NF }' <<<"$members")
         [ "$found" = "$wanted" ] ||
-            fail "$DATA has the data of a cluster with $found master(s), but $FILES has $wanted, and the number of masters cannot change: to delete the old cluster and its jobs, run \`$0 stop $FILES && sudo rm -rf $(printf %q "$DATA")\` and deploy again; to keep it, set TIFLOW_DATA to another directory"
-    done < <(grep -o '"members":\[[^]]*' <<<"$identities")
+            fail "the data in $DATA is of a cluster with $found master(s), but $FILES has $wanted, and the number of masters cannot change: to delete the old cluster and its jobs, run \`$(removal)\` and deploy again; to keep it, set TIFLOW_DATA to another directory"
+    done < <(identities "$DATA" "$wanted" | grep -o '"members":\[[^]]*')
 }
 
 # Reports ports that are in use. Docker's own error is hard to understand.

@@ -6,6 +6,7 @@ The data of every release must open in every later release, so nothing here is e
     versions.py       the payloads of deployed versions and of their tasks, in rows, the archive and MySQL
     ends.py           the ends of tasks, in an executor's spool and in the archive
     pickled_names.py  the names of classes and functions in pickles and in stored jobs
+    data_dirs.py      the data directories of earlier shipped settings, beside which no server starts empty
     releases.py       the format of each release, by which older executors are refused
     wire.py           the messages of the previous release, during a rolling upgrade
 

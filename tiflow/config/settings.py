@@ -4,6 +4,7 @@ Errors name the key, its value and the remedy.
 """
 
 import contextlib
+import os
 import stat
 import tempfile
 from collections.abc import Mapping
@@ -16,6 +17,7 @@ from msgspec import Struct
 from tiflow.base.addresses import format_address, is_wildcard, parse_address
 from tiflow.base.text import split_commas
 from tiflow.base.toml import Where, check_keys, read_toml, type_error
+from tiflow.compat.data_dirs import check_nothing_left_behind
 from tiflow.config.units import SettingRange, Size, parse_units
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.security.files import check_trusted
@@ -86,6 +88,10 @@ def load_settings(
     def where(key: str) -> str:
         return given.get(key) or (f"{path}: {key}" if path else key)
 
+    data_dir = tree.get("data-dir")
+    if isinstance(data_dir, str) and not os.path.exists(data_dir):  # data in a directory named ~ stays in use
+        check_nothing_left_behind(data_dir)
+        tree["data-dir"] = os.path.expanduser(data_dir)
     return convert_settings(tree, kind, where), where
 
 

@@ -13,7 +13,7 @@ services:
     extends: {file: base.yaml, service: master}
     command: [--name, server-master-0, --addr, "0.0.0.0:10240", --advertise-addr, "server-master-0:10240"]
     depends_on: {prepare: {condition: service_healthy}, mysql: {condition: service_healthy}}
-    volumes: ["${TIFLOW_DATA:-/tmp/df/master}/1:/tmp/df/master"]
+    volumes: ["${TIFLOW_DATA:-master-}${TIFLOW_DATA:+/}1:/var/lib/tiflow/master"]
     ports: ["127.0.0.1:10240:10240", "127.0.0.1:10250:10250"]
   executor-0:
     extends: {file: base.yaml, service: executor}
@@ -25,6 +25,9 @@ networks:
   database: {internal: true}
 
 volumes:
+  master-1: {}
+  master-2: {}
+  master-3: {}
   mysql: {}
   keys-masters: {}
   keys-mysql: {}

@@ -13,19 +13,19 @@ services:
     extends: {file: base.yaml, service: master}
     command: [--name, server-master-0, --addr, "0.0.0.0:10240", --advertise-addr, "server-master-0:10240", --peers, "server-master-0:10240,server-master-1:10240,server-master-2:10240"]
     depends_on: {prepare: {condition: service_healthy}, mysql: {condition: service_healthy}}
-    volumes: ["${TIFLOW_DATA:-/tmp/df/master}/1:/tmp/df/master"]
+    volumes: ["${TIFLOW_DATA:-master-}${TIFLOW_DATA:+/}1:/var/lib/tiflow/master"]
     ports: ["127.0.0.1:10240:10240", "127.0.0.1:10250:10250"]
   server-master-1:
     extends: {file: base.yaml, service: master}
     command: [--name, server-master-1, --addr, "0.0.0.0:10240", --advertise-addr, "server-master-1:10240", --peers, "server-master-0:10240,server-master-1:10240,server-master-2:10240"]
     depends_on: {prepare: {condition: service_healthy}, mysql: {condition: service_healthy}}
-    volumes: ["${TIFLOW_DATA:-/tmp/df/master}/2:/tmp/df/master"]
+    volumes: ["${TIFLOW_DATA:-master-}${TIFLOW_DATA:+/}2:/var/lib/tiflow/master"]
     ports: ["127.0.0.1:11240:10240", "127.0.0.1:11250:10250"]
   server-master-2:
     extends: {file: base.yaml, service: master}
     command: [--name, server-master-2, --addr, "0.0.0.0:10240", --advertise-addr, "server-master-2:10240", --peers, "server-master-0:10240,server-master-1:10240,server-master-2:10240"]
     depends_on: {prepare: {condition: service_healthy}, mysql: {condition: service_healthy}}
-    volumes: ["${TIFLOW_DATA:-/tmp/df/master}/3:/tmp/df/master"]
+    volumes: ["${TIFLOW_DATA:-master-}${TIFLOW_DATA:+/}3:/var/lib/tiflow/master"]
     ports: ["127.0.0.1:12240:10240", "127.0.0.1:12250:10250"]
   executor-0:
     extends: {file: base.yaml, service: executor}
@@ -47,6 +47,9 @@ networks:
   database: {internal: true}
 
 volumes:
+  master-1: {}
+  master-2: {}
+  master-3: {}
   mysql: {}
   keys-masters: {}
   keys-mysql: {}

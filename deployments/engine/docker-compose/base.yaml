@@ -17,16 +17,19 @@ services:
       retries: 60
     restart: unless-stopped
 
-  # Creates keys, tokens, passwords and data directories: Docker creates missing bind mounts as root, but masters do not
-  # run as root. This container keeps running, so that Docker starts it again after a reboot, which may have emptied /tmp.
+  # Creates keys, tokens, passwords and data directories: Docker creates volumes and bind mounts as root, but masters do
+  # not run as root. This container keeps running, so that Docker starts it again after a reboot.
   prepare:
     image: ${TIFLOW_IMAGE:-dataflow:test}
     user: "0:0"
     entrypoint: [tini, --, sh, /prepare.sh]
-    environment: {MASTERS: "1"}
+    environment: {MASTERS: "1", TIFLOW_DATA: "${TIFLOW_DATA:-}"}
     volumes:
       - ./prepare.sh:/prepare.sh:ro
-      - ${TIFLOW_DATA:-/tmp/df/master}:/masters
+      # the volume master-N, or the directory $TIFLOW_DATA/N
+      - ${TIFLOW_DATA:-master-}${TIFLOW_DATA:+/}1:/masters/1
+      - ${TIFLOW_DATA:-master-}${TIFLOW_DATA:+/}2:/masters/2
+      - ${TIFLOW_DATA:-master-}${TIFLOW_DATA:+/}3:/masters/3
       - keys-masters:/keys/masters
       - keys-mysql:/keys/mysql
       - keys-executor-0:/keys/executor-0
@@ -34,7 +37,7 @@ services:
       - keys-executor-2:/keys/executor-2
       - keys-prometheus:/keys/prometheus
     tmpfs: [/run]
-    labels: {tiflow.data: "${TIFLOW_DATA:-/tmp/df/master}"}
+    labels: {tiflow.data: "${TIFLOW_DATA:-volumes}"}
     network_mode: none
     read_only: true
     cap_drop: [ALL]
@@ -62,6 +65,7 @@ services:
       - /tiflow
       - master
       - --config=/config/master.toml
+      - --data-dir=/var/lib/tiflow/master
       - --no-open-join
       - --ca-path=/keys/ca.pem
       - --ca-key-path=/keys/ca-key.pem

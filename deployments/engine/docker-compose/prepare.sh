@@ -4,6 +4,12 @@
 set -eu
 MASTER_UID=10001 PROMETHEUS_UID=65534
 
+# The keys are created last, so keys beside a new volume belong to a cluster that has its data in a directory.
+if test -z "$TIFLOW_DATA" && test -e /keys/masters/ca.pem && test "$(stat -c %u /masters/1)" != $MASTER_UID; then
+    echo "TIFLOW_DATA is not set, but this cluster has its data in a directory, such as /tmp/df/master: set" \
+        "TIFLOW_DATA to that directory, or remove the cluster with run-engine.sh stop" >&2
+    exit 1
+fi
 for number in $MASTERS; do
     install -d -o $MASTER_UID -g $MASTER_UID -m 0700 "/masters/$number"
 done

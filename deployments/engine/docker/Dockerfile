@@ -54,7 +54,7 @@ RUN if ! { command -v curl && command -v tini; }; then \
     groupadd --gid 10001 tiflow && useradd --uid 10001 --gid 10001 --home-dir /data --shell /usr/sbin/nologin tiflow && \
     groupadd --gid 10002 tiflow-task && useradd --uid 10002 --gid 10002 --home-dir /tmp --shell /usr/sbin/nologin tiflow-task && \
     install -d -o tiflow -g tiflow /data /certs && \
-    install -d -o tiflow -g tiflow -m 0700 /tmp/df/master /tmp/df/executor /var/lib/tiflow/executor
+    install -d -o tiflow -g tiflow -m 0700 /var/lib/tiflow/executor
 COPY --from=build /opt/tiflow /opt/tiflow
 # fails if the wheels are incompatible with the base image
 RUN /opt/tiflow/bin/python -B -c 'import tiflow.exec.main, tiflow.master.main' && /opt/tiflow/bin/tiflow --version

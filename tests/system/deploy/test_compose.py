@@ -40,8 +40,11 @@ def test_a_cluster_has_the_masters_and_executors_in_its_name(name: str):
         assert mounts(services[service])["/keys"] == ("keys-masters" if service in masters else f"keys-{service}")
         published += [port["published"] for port in services[service].get("ports", [])]
     assert len(set(published)) == len(published) == 2 * len(masters)
-    data = {mounts(services[master])["/tmp/df/master"] for master in masters}
-    assert data == {f"/tmp/df/master/{number}" for number in range(1, len(masters) + 1)}
+    for number, master in enumerate(sorted(masters), 1):
+        assert "--data-dir=/var/lib/tiflow/master" in services[master]["entrypoint"]
+        assert mounts(services[master])["/var/lib/tiflow/master"] == f"master-{number}"
+        assert mounts(services["prepare"])[f"/masters/{number}"] == f"master-{number}"
+    assert "/tmp/df" not in done.stdout
 
 
 @pytest.mark.parametrize("name", CLUSTERS)
@@ -101,12 +104,25 @@ def test_executors_share_no_keys_and_no_data_with_masters_or_each_other(monkeypa
     services = json.loads(done.stdout)["services"]
 
     master = services["server-master-2"]
-    assert mounts(master)["/tmp/df/master"] == "/srv/tiflow/3"
+    assert mounts(master)["/var/lib/tiflow/master"] == mounts(services["prepare"])["/masters/3"] == "/srv/tiflow/3"
+    assert services["prepare"]["environment"]["TIFLOW_DATA"] == "/srv/tiflow"
     for name in ("executor-0", "executor-1", "executor-2"):
         own = {"/config": str(COMPOSE / "config"), "/keys": f"keys-{name}", "/var/lib/tiflow/executor": ""}
         assert "--data-dir=/var/lib/tiflow/executor" in services[name]["entrypoint"]
         assert mounts(services[name]) == own
         assert f"--tokens={name}:join:/keys/{name}.token" in master["entrypoint"]
+
+
+def test_no_master_gets_an_empty_volume_if_the_cluster_has_its_data_in_a_directory(tmp_path: Path):
+    script = re.sub(r'(?<=[ "])/(keys|masters)/', rf"{tmp_path}/\1/", (COMPOSE / "prepare.sh").read_text())
+    (tmp_path / "masters/1").mkdir(parents=True)
+    (tmp_path / "keys/masters").mkdir(parents=True)
+    (tmp_path / "keys/masters/ca.pem").touch()
+
+    done = run("sh", "-c", script.partition("for number in")[0], env={"TIFLOW_DATA": ""})
+
+    assert done.returncode == 1
+    assert "set TIFLOW_DATA to that directory" in done.stderr
 
 
 def test_no_file_of_docker_compose_or_systemd_turns_security_off():

@@ -194,6 +194,24 @@ def test_the_data_of_another_number_of_masters_is_rejected(docker: FakeDocker, m
     assert docker.run_engine("deploy", same)[0] == 0
 
 
+def test_no_cluster_starts_empty_beside_its_data(docker: FakeDocker, tmp_path: Path):
+    old, script = tmp_path / "df", tmp_path / "run-engine.sh"
+    script.write_text(Path(SCRIPT).read_text().replace("/tmp/df/master", str(old)))
+    (old / "1").mkdir(parents=True)
+
+    code, output = docker.run_engine("deploy", "1m1e.yaml", script=str(script))
+    assert code == 1
+    assert f"sudo mv -T {old} " in output
+    docker.set_state(data=str(old))
+    assert f"set TIFLOW_DATA={old}" in docker.rejection("deploy", "1m1e.yaml")
+    docker.set_state(data="volumes")
+    save_identity(docker.directory, Identity(cluster_id="c", name="m:1", members=("m:1",)))
+    assert "unset TIFLOW_DATA" in docker.rejection("deploy", "1m1e.yaml", TIFLOW_DATA="/srv/tiflow")
+
+    (docker.directory / "identity.json").unlink()  # the volumes are empty
+    assert docker.run_engine("deploy", "1m1e.yaml", script=str(script), TIFLOW_DATA=str(old))[0] == 0
+
+
 def test_shell_scripts_pass_shellcheck():
     scripts = [*REPOSITORY.glob("scripts/*.sh"), *ENGINE.rglob("*.sh"), *(REPOSITORY / "tests").rglob("*.sh")]
     done = run(

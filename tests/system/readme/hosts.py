@@ -78,7 +78,7 @@ class Host:
         self, directory: Path, ips: Sequence[str], prefix: Sequence[str], replacements: dict[str, str]
     ) -> None:
         self.directory = directory
-        self.data = directory / "df"  #: what the settings call /tmp/df
+        self.data = directory / "home/.local/share/tiflow"  #: where the settings keep the data
         self.servers: list[Server] = []
         self._prefix = prefix
         self._replacements = replacements
@@ -87,7 +87,7 @@ class Host:
         self._env |= {f"ip{number}": ip for number, ip in enumerate(ips)}
         self._env["HOME"] = str(directory / "home")
         self._env["PATH"] = f"{directory / 'bin'}:{os.environ['PATH']}"
-        for name in ("home", "bin", "df", CONFIG):
+        for name in ("home", "bin", CONFIG):
             (directory / name).mkdir(parents=True, exist_ok=True)
         (directory / "bin/tiflow").symlink_to(REPOSITORY / "bin/tiflow")
         shutil.copytree(REPOSITORY / "examples", directory / "examples")
@@ -158,7 +158,7 @@ def on_loopback(directory: Path) -> list[Host]:
     hosts = []
     for number, ip in enumerate(ips):
         own = directory / f"host{number}"
-        hosts.append(Host(own, ips, (), {**ports, "0.0.0.0": ip, '"/tmp/df': f'"{own}/df'}))
+        hosts.append(Host(own, ips, (), {**ports, "0.0.0.0": ip, '"~/': f'"{own}/home/'}))
     return hosts
 
 

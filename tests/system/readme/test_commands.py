@@ -116,7 +116,8 @@ def test_the_error_for_peers_that_are_added_later_has_a_command_that_works(hosts
     hosts[0].run(grow)
     for number in (1, 2):
         hosts[number].run(f"cp -r {hosts[0].directory}/move .")
-        hosts[number].run(re.sub(r"--advertise-addr \S+", f"--advertise-addr ${{ip{number}}}:10240", grow))
+        own = grow.replace(str(hosts[0].data), str(hosts[number].data))
+        hosts[number].run(re.sub(r"--advertise-addr \S+", f"--advertise-addr ${{ip{number}}}:10240", own))
     for master in [hosts[number].start(f"{master_of_three(number)} --peers {PEERS}") for number in range(3)]:
         master.wait_for("master_started")
 
