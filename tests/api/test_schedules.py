@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
+from tests.support.rest import Http
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.spec.job_file import load_job
 from tiflow.spec.model import Command, JobSpec, TaskSpec
@@ -105,6 +107,25 @@ def test_schedules_in_the_python_client(cluster: Cluster):
     schedules.delete("sdk")
     with pytest.raises(NotFound):
         schedules.pause("sdk")
+
+
+@pytest.mark.tier(2)
+def test_every_new_schedule_makes_up_for_an_outage(cluster: Cluster, tmp_path: Path):
+    client, cron = cluster.client(), "0 0 1 1 *"
+    code = f"@tiflow.task(cron={cron!r})\ndef a(): ...\n@tiflow.task(cron={cron!r}, missed='skip')\ndef b(): ..."
+    client.apps.deploy(write_app(tmp_path, code, app="late"))
+    (tmp_path / "job.toml").write_text(f'argv = ["true"]\ncron = "{cron}"')
+    cluster.cli("deploy", "--id", "late.file", str(tmp_path / "job.toml"), check=True)
+    cluster.cli("deploy", "--id", "late.function", "--function", "late/a", "--cron", cron, check=True)
+    client.schedules.create("late.sdk", TRUE, cron)
+    Http.of(cluster)("POST", "schedules", {"name": "late.rest", "cron": cron, "job": {"argv": ["true"]}})
+
+    found = {one.name: one.missed for one in client.schedules.list() if one.name.startswith("late.")}
+    others = ("late.file", "late.function", "late.sdk", "late.rest")
+    assert found == dict.fromkeys(("late.a", *others), "run-once") | {"late.b": "skip"}
+    for name in others:
+        client.schedules.delete(name)
+    client.apps.delete("late")
 
 
 def test_a_changed_schedule_does_not_run_beside_its_earlier_run(cluster: Cluster, tmp_path: Path):

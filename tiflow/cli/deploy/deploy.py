@@ -42,7 +42,7 @@ from tiflow.views.records import ScheduleInfo
 @click.option(
     "--missed",
     metavar="RULE",
-    help="What to do about runs that were due while there was no leader: skip (default) or run-once.",
+    help="What to do about runs that were due while there was no leader: run-once (default) or skip.",
 )
 @click.option("--function", metavar="APP/FUNCTION", help="Add a schedule for this deployed function.")
 @click.option("--kwargs", metavar="JSON", help="Arguments for --function, as a JSON object.")

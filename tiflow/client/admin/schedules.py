@@ -65,7 +65,7 @@ class Schedules:
         kwargs: Mapping[str, Any] | None = None,
         timezone: str = "UTC",
         overlap: str = "skip",
-        missed: str = "skip",
+        missed: str = "run-once",
         paused: bool | None = None,
         replace: bool = False,
         project: str = "",

@@ -127,4 +127,4 @@ def _timing(function: Found, job: JobSpec) -> Timing | None:
         raise InvalidArgument(
             "cron: a schedule passes no arguments, so the function cannot have a limit with a key or a cost"
         )
-    return Timing(**given)
+    return Timing(**{"missed": "run-once", **given})

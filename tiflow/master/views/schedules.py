@@ -12,6 +12,7 @@ from tiflow.spec import cron
 from tiflow.spec.follow_ups import kind_of
 from tiflow.spec.model import Command, Millis
 from tiflow.spec.names import shown
+from tiflow.views.overview import Problem
 from tiflow.views.records import BackfillInfo, PeriodInfo, RunInfo, ScheduleInfo
 
 QUEUED_RUNS_MAX = 100  #: how many runs of each role are listed from the queue of a schedule
@@ -192,6 +193,21 @@ def problem_of(state: State, schedule: Schedule, wall_ms: Millis) -> str:
     if schedule.is_paused and blocker is not None and _seems_stuck(blocker, wall_ms):
         return f"backfill: {blocker.request.id} has not ended and seems stuck"
     return ""
+
+
+def skipped_time(state: State, schedule: Schedule) -> Problem | None:
+    """Return the problem of a time that an outage or `overlap` has left without a run. The latter is minor."""
+    last, name = schedule.last_firing, schedule.name
+    code = last.refusal.code if last.refusal is not None else None
+    missed = last if code is Code.MISSED else schedule.first_missed
+    if missed.at_ms and history.state_at(schedule, missed.at_ms) == "missing":
+        time = cron.iso_local(missed.at_ms, "UTC")  # this master may not know the schedule's zone
+        reason = f"there was no leader at {time}; `tiflow backfill` starts the missing runs"
+        return Problem("schedule", name, "skipped", reason, missed.at_ms, revision=missed.revision)
+    if code is Code.OVERLAPPED and not (last.is_stuck or schedule.is_paused):
+        reason = firing_note(state, schedule).removeprefix("skipped: ")
+        return Problem("schedule", name, "skipped", reason, last.at_ms, revision=last.revision, is_minor=True)
+    return None
 
 
 def _seems_stuck(run: Call, wall_ms: Millis) -> bool:

@@ -1,13 +1,13 @@
 """The rows of schedules and backfills. A run of a schedule is an ordinary `Call`, which names its schedule."""
 
 from enum import IntEnum
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from tiflow.sched.state.calls import CallRequest, Outcome, Phase
 from tiflow.sched.state.cluster import Receipt
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 #: What the newest run for a scheduled time has done. A time is "missing" if it has never had a run.
 RunState: TypeAlias = Literal["missing", "unfinished", "succeeded", "failed", "unknown"]
@@ -74,6 +74,8 @@ class Schedule(Record, frozen=True):
     backfills: int = 0  #: how many backfills have begun; the number makes the ids of repeated runs unique
     #: Whether the run that ended last was postponed, and kept its turn for longer than an interval of the schedule.
     was_slow: bool = False
+    #: The first time that the latest outage has left without a run. Unlike `last_firing`, it outlasts the next run.
+    first_missed: Annotated[Firing, Since(5)] = Firing()
 
     @property
     def project(self) -> str:

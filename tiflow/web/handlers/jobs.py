@@ -85,7 +85,7 @@ class ScheduleSettings(Parameters, frozen=True):
     kwargs: dict[str, Any] = {}
     timezone: str = "UTC"
     overlap: Literal["skip", "allow", "replace"] = "skip"
-    missed: Literal["skip", "run-once"] = "skip"
+    missed: Literal["skip", "run-once"] = "run-once"
     paused: bool = False
 
 

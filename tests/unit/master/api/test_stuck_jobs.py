@@ -164,3 +164,42 @@ async def test_a_run_is_due_at_its_scheduled_time_unless_it_is_a_backfill():
     assert [one.name for one in await stuck.problems(CALLER.principal, cluster.clock.wall_ms)] == [
         "s-20270115T083000Z"
     ]
+
+
+class WatchedSchedule(Scheduled, Watched):
+    def __init__(self, *args: str, **fields: str) -> None:
+        self.wall_offset_ms = 0
+        Watched.__init__(self, int(fields.pop("format", FORMAT)))
+        self.put(*args, **fields)
+
+
+@pytest.mark.parametrize("missed", ["skip", "run-once"])
+async def test_a_time_that_an_outage_has_skipped_is_reported_until_it_has_a_run(missed: str):
+    cluster = WatchedSchedule("* * * * *", "allow", missed)
+    cluster.jump(5 * MINUTE + 10_000)
+    assert cluster.drain_work()
+
+    (problem,) = (await cluster.overview()).problems
+    assert (problem.name, problem.state, problem.is_minor) == ("s", "skipped", False)
+    assert "08:01:00" in problem.reason
+    assert problem.revision, "it can be acknowledged"
+    cluster.backfill("08:01", "08:04")
+    assert await cluster.problems() == []
+
+
+@pytest.mark.parametrize("format", ["4", "5"])
+@pytest.mark.parametrize(("missed", "problems"), [("skip", [("s", "skipped")]), ("run-once", [])])
+async def test_a_short_outage_delays_or_skips_a_daily_run(missed: str, problems: list, format: str):
+    cluster = WatchedSchedule("1 8 * * *", "skip", missed, format=format)
+    cluster.jump(MINUTE + 75_000)
+
+    assert (await cluster.problems(), len(cluster.running())) == (problems, 1 - len(problems))
+
+
+async def test_a_time_that_overlap_has_skipped_is_a_minor_problem_until_the_next_run():
+    cluster = WatchedSchedule()
+    cluster.advance(2 * MINUTE + 1_000)
+
+    assert [(one.state, one.is_minor) for one in (await cluster.overview()).problems] == [("skipped", True)]
+    cluster.drain_work()
+    assert await cluster.problems(after_minutes=1) == []

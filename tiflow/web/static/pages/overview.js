@@ -104,9 +104,10 @@ function More({ state }) {
     return html` <a class="tag" href=${all}>More undelivered notifications</a>`;
   }
   const ofData = { lost: "projects", degraded: "projects", full: "projects" };
-  const page = { gone: "executors", unhealthy: "executors", blocked: "schedules", ...ofData }[state] ?? "jobs";
+  const ofSchedules = { blocked: "schedules", skipped: "schedules" };
+  const page = { gone: "executors", unhealthy: "executors", ...ofSchedules, ...ofData }[state] ?? "jobs";
   const late = { overdue: "waiting,running,retrying,paused", snoozing: "running" };
-  const listed = { failing: "running,retrying", stopped: "paused", blocked: "", ...late }[state] ?? state;
+  const listed = { failing: "running,retrying", stopped: "paused", blocked: "", skipped: "", ...late }[state] ?? state;
   const target = href(page, "", { state: listed });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
 }
@@ -127,7 +128,8 @@ const List = ({ of }) =>
 function Retries({ problems, more }) {
   const minor = problems.filter((one) => one.is_minor);
   const aside = more.includes("retrying") && html`<${More} state="retrying" />`;
-  return minor.length > 0 && html`<${Section} title="Retries" aside=${aside}><${List} of=${minor} /><//>`;
+  const title = minor.some((one) => one.state === "skipped") ? "Retries and skipped times" : "Retries";
+  return minor.length > 0 && html`<${Section} title=${title} aside=${aside}><${List} of=${minor} /><//>`;
 }
 
 function Problems({ problems: listed, more: cut, warning, acknowledged, revision, health, project }) {
