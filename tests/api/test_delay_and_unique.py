@@ -96,7 +96,7 @@ def test_a_job_waits_behind_a_running_job_which_cannot_be_withdrawn(
 
 
 SYNC = """
-@tiflow.task(unique="sync-{user}-{full}", delay="1h")
+@tiflow.task(unique="sync-{user}-{full}", if_exists="join", delay="1h")
 def sync(user, full=False): ...
 
 @tiflow.workflow
@@ -148,6 +148,55 @@ def test_a_script_joins_the_jobs_of_its_earlier_run_but_not_those_of_another_scr
     assert again == first
     assert set(other).isdisjoint(first)
     for id in {*first, *other}:
+        client.job(id).cancel()
+
+
+ADDRESSES = """
+@tiflow.task(unique="save-{user}", delay="1h")
+def save(user, address): ...
+
+@tiflow.workflow
+def indirectly():
+    starts = [(save, "old"), (save, "new"), (save, "new"), (save.options(if_exists="join"), "other")]
+    return [one.start("step", address).id for one, address in starts]
+"""
+
+
+@pytest.mark.parametrize("way", ["script", "map", "command", "job file", "rest job", "deployed", "rest", "workflow"])
+def test_newer_arguments_get_their_own_job(client: tiflow.Client, cluster: Cluster, tmp_path: Path, way: str):
+    if way in ("deployed", "rest", "workflow"):
+        client.apps.deploy(write_app(tmp_path, ADDRESSES, app="addresses"))
+
+    def start(address: str, **options: str) -> str:
+        keyed = {"unique": str(tmp_path), "delay": "1h", **options}
+        match way:
+            case "script":
+                return tiflow.task(repr).options(**keyed).start({address}).id
+            case "map":  # its items are uploaded
+                return tiflow.task(repr).options(**keyed).start_map([address * 100] * 2_000).id
+            case "command":
+                return tiflow.command(["echo", "{item}"], **keyed).start(address).id
+            case "job file":
+                keys = {name.replace("_", "-"): value for name, value in keyed.items()}
+                return client.start({"argv": ["echo", "{item}"], "items": [address], **keys}).id
+            case "rest job":
+                return Http.of(cluster)("POST", "jobs", {"argv": ["echo", "{item}"], "items": [address], **keyed})[
+                    "id"
+                ]
+            case "deployed":
+                return client.function("addresses/save").options(**options).start(way, address).id
+        body = {"args": [way, address], "options": options}
+        return Http.of(cluster)("POST", "apps/addresses/functions/save/start", body)["id"]
+
+    if way == "workflow":
+        old, new, *joined = client.function("addresses/indirectly").start().result(timeout=60)
+    else:
+        old, new, *joined = start("old"), start("new"), start("new"), start("other", if_exists="join")
+
+    assert old != new
+    assert joined == [new, new]
+    assert "tiflow-joins" not in client.job(new).info().labels
+    for id in (old, new):
         client.job(id).cancel()
 
 

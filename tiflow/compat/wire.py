@@ -12,10 +12,12 @@ from msgspec.structs import replace
 from tiflow.compat import versions
 from tiflow.compat.ends import FORMS, cause_of
 from tiflow.spec.deployed.apps import AppVersion
-from tiflow.spec.model import NO_APP, TaskSpec
+from tiflow.spec.model import NO_APP, JobSpec, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.rpc import tiflow_pb2 as pb
+
+_JOIN_LABEL = "tiflow-joins"
 
 
 def read_request(method: str, data: bytes) -> bytes:
@@ -33,6 +35,23 @@ def version_to_send(version: AppVersion, format: int) -> AppVersion:
     if format >= 5:
         return version
     return replace(version, code=_with_variables(version.code))
+
+
+def job_to_send(spec: JobSpec) -> JobSpec:
+    """Return a job without `always_joins`, which 0.4 lacks. That release always joins, so a label marks the rest."""
+    if spec.always_joins:
+        return replace(spec, always_joins=False)
+    if spec.unique and spec.if_exists == "join":
+        return replace(spec, labels=spec.labels | {_JOIN_LABEL: "equal"})
+    return spec
+
+
+def read_job(spec: JobSpec) -> JobSpec:
+    """The reverse of `job_to_send`."""
+    if not spec.unique or spec.if_exists != "join":
+        return spec
+    labels = {key: value for key, value in spec.labels.items() if key != _JOIN_LABEL}
+    return replace(spec, always_joins=_JOIN_LABEL not in spec.labels, labels=labels)
 
 
 def task_to_send(task: TaskSpec) -> TaskSpec:

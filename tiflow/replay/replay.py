@@ -13,6 +13,7 @@ from typing import Any, Never
 from msgspec import Raw
 from msgspec.structs import replace
 
+from tiflow.compat import wire
 from tiflow.errors import AlreadyExists, Canceled, FailedPrecondition, InvalidArgument, TaskStopped
 from tiflow.python import commands, middleware, previews, progress, running, workflows
 from tiflow.python.calls import encode
@@ -548,7 +549,7 @@ class Replay:
 
     def _send_child(self, spec: StepSpec, child: JobSpec, arguments: Arguments | None) -> None:
         """Begin a step that starts a job. With `arguments`, it joins a job with the same id and equal arguments."""
-        send = partial(self.history.send, begin=spec, child=child, linger_ms=self.history.linger_ms)
+        send = partial(self.history.send, begin=spec, child=wire.job_to_send(child), linger_ms=self.history.linger_ms)
         digest = 0 if arguments is None else exact_digest(arguments)
         taken = send(digest=digest)
         if taken and all(send(digest=earlier) for earlier in earlier_digests(arguments, digest)):

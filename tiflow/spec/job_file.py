@@ -181,6 +181,8 @@ def with_job_options(
 ) -> JobSpec:
     """Apply the job options in `given`. `at` identifies the job file in errors. Raises InvalidArgument."""
     spec = replace(spec, **{field: parsed(given, name) for name, field in JOB_FIELDS.items() if name in given})
+    if "if_exists" in given:
+        spec = replace(spec, always_joins=spec.if_exists == "join")
     if "delay" in given:
         delay_ms, start_at_ms = parsed(given, "delay")
         spec = replace(spec, delay_ms=delay_ms, start_at_ms=start_at_ms)

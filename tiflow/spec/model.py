@@ -181,6 +181,7 @@ class CheckedRun(Record, frozen=True):
 FIRST_RULES = 1  #: see `Python.rules`
 FILLED_KEYS = 2  #: the `unique` keys of decorators have placeholders, and steps must not lose `inputs` or `outputs`
 UNSET_FIELDS = 3  #: the models within the value of a typed signal keep their unset fields
+EQUAL_JOINS = 4  #: without `if_exists`, a start joins only a job with equal arguments
 READ_ONLY_DATABASES = 4  #: the tasks of an app cannot write to SQLite files in the app's copy
 OWN_KEYS = 4  #: a call cannot read an idempotency key that another effect may have used
 FAILING_EXITS = 5  #: `sys.exit(0)` is a failure. The `function` of a job file stays at the rules before this one
@@ -618,8 +619,10 @@ class JobSpec(Record, frozen=True):
     signal: StartSignal | None = None  #: a signal for the workflow that is started or joined
     #: time from when the job is due until it needs attention, unless it has ended; 0 means never
     warn_after_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0
+    #: whether `if_exists` was set to "join", so that the job also joins a job with other arguments
+    always_joins: Annotated[bool, Since(5)] = False
 
-    __added_fields__ = ("warn_after_ms",)  # see `digests._record_values`
+    __added_fields__ = ("warn_after_ms", "always_joins")  # see `digests._record_values`
 
     @property
     def is_workflow(self) -> bool:

@@ -199,8 +199,11 @@ class Options(TypedDict, total=False):
     unique: str | None
     #: What `start` does if an unfinished job of the same function has the same `unique` key.
     #:
-    #: - ``"join"`` (the default) starts nothing, and returns the existing job. The new arguments and options are
-    #:   ignored. Use it when one run is enough, for example after a double click.
+    #: By default, `start` returns the last job in line if that job has equal arguments. Otherwise it starts a
+    #: separate job, which waits for its turn. With `signal`, the default is ``"join"``.
+    #:
+    #: - ``"join"`` starts nothing, and returns the existing job. The new arguments and options are
+    #:   ignored. Use it when one run is enough, whatever its arguments are.
     #: - ``"queue"`` starts a job that runs after the existing job. If a job is already waiting to run, `start`
     #:   gives that job the new arguments instead, and returns it. Use it when a run must follow the latest change,
     #:   for example to update a search index.
@@ -268,8 +271,8 @@ class Options(TypedDict, total=False):
     #: What happens when a run is due while the previous run has not ended. ``"skip"`` (the default) skips the new
     #: run, ``"allow"`` lets both run, and ``"replace"`` cancels the previous run first.
     overlap: Literal["skip", "allow", "replace"] | None
-    #: What happens to runs that were due while the cluster was down. ``"skip"`` (the default) skips them, and
-    #: ``"run-once"`` starts a single run in place of all of them.
+    #: What happens to runs that were due while the cluster was down. ``"run-once"`` (the default) starts a single
+    #: run in place of all of them, and ``"skip"`` skips them.
     missed: Literal["skip", "run-once"] | None
 
     #: The name under which the function is deployed, so that it is called as ``APP/NAME``. The default is the name

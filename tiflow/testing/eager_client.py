@@ -328,7 +328,7 @@ class _Runner:
             items = [workflows.WorkflowItem(pickled=self._masters.executor.store.keep(pickles[0]))]
         else:
             work.arguments = pickles
-            if given.get("if_exists") == "queue":  # the scheduler must see whether the arguments differ
+            if spec.unique:  # the scheduler must see whether the arguments differ
                 items = [blake2b(data).digest() for data in pickles]
         digest = _digest_of(pickles, has_inputs=bool(input_uids)) if spec.id else 0
         receipt = self._masters.start(_with_items(spec, items), work, digest, list(input_uids))

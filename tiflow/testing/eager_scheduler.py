@@ -18,7 +18,7 @@ from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Bounds, Executor
 from tiflow.sched.state.index import Timer
 from tiflow.sched.state.state import Clock
-from tiflow.spec.model import DAY_MS, JobSpec, Millis, Python, RetryPolicy, TaskSpec
+from tiflow.spec.model import DAY_MS, FIRST_RULES, JobSpec, Millis, Python, RetryPolicy, TaskSpec
 
 EXECUTOR = "eager"
 UNLIMITED_ATTEMPTS_MAX = 1_000  #: with unlimited retries, a call that always fails must not hang the test
@@ -107,7 +107,9 @@ def plain_task_spec(task: TaskSpec, function: Callable[..., Any] | None = None) 
     """
     work = task.work
     if isinstance(work, Python):
-        work = Python(work.function, functions=(b"%d" % id(function),), runs_as=work.runs_as, identity=work.identity)
+        named = Python(work.function, functions=(b"%d" % id(function),), identity=work.identity)
+        rules = work.rules if task.is_workflow else FIRST_RULES  # a task has one template, whoever starts it
+        work = replace(named, runs_as=work.runs_as, rules=rules)
     attempts = UNLIMITED_ATTEMPTS_MAX if task.retry.attempts == 0 else task.retry.attempts
     return TaskSpec(
         work,

@@ -33,6 +33,7 @@ _PROBLEMS = {
     "unhealthy": ("is unhealthy", "executor get", "executor list"),
     "full": ("is full", "job list --project", "project list"),
     "blocked": ("cannot start", "schedule get", "schedule list"),
+    "skipped": ("has skipped a time", "schedule get", "schedule list"),
     "stopped": ("is paused", "job get", "job list --state paused"),
     "failed": ("failed", "job get", "job list --state failed"),
     "retrying": ("is retrying", "job get", "job list --state retrying"),

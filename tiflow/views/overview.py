@@ -33,7 +33,7 @@ class Problem(Struct, frozen=True):
     kind: str  #: one of "job", "executor", "schedule", "project" or "data"
     name: str  #: id of the job, or name of the executor, the schedule or the project
     #: One of failed, retrying, failing, overdue, snoozing, waiting, unhealthy, gone, stopped, blocked, full,
-    #: degraded, lost or undelivered. A job is overdue after its `warn_after`, and snoozing after an hour.
+    #: skipped, degraded, lost or undelivered. A job is overdue after its `warn_after`, and snoozing after an hour.
     #: A job is stopped if it is a workflow that has lost its steps in a rebuild. A schedule is blocked
     #: if it could not start a run. Data is degraded if it has too few copies, and lost if no copy is left. A job or a
     #: schedule is undelivered if its notification failed, even while the delivery is still being retried. A project
@@ -53,7 +53,7 @@ class Problem(Struct, frozen=True):
     #: if `state` is "failed" or "retrying", the jobs with this problem. The other fields describe the newest one
     similar: SimilarFailures | None = None
     is_kept: bool = True  #: False for a failed job with `keep=0`, which has expired at its end
-    is_minor: bool = False  #: whether the jobs have made so few retries that they need no attention
+    is_minor: bool = False  #: whether it needs no attention: a few retries, or a time that `overlap` has skipped
     continued_as: str = ""  #: for a Celery task that is retrying, the id of the job that makes the next attempt
     show_values: bool = False  #: True if the job has failed, and its option `show_values` is known to be on
     function: str = ""  #: if `state` is "overdue" or "snoozing", the function or command of the job

@@ -33,8 +33,9 @@ from tiflow.sched.actions import (
 from tiflow.sched.actions.admin import projects
 from tiflow.sched.actions.calls import is_given_up
 from tiflow.sched.actions.duplicates import repeated_starts
+from tiflow.sched.actions.duplicates.unique_jobs import if_exists_of
 from tiflow.sched.actions.inputs import InputSource
-from tiflow.sched.actions.lookup import duplicates_of, find_job
+from tiflow.sched.actions.lookup import duplicates_of, find_job, jobs_with_key
 from tiflow.sched.actions.recovery import unarchiving
 from tiflow.sched.actions.repairs import manual_retries, upgrading, workflow_retries
 from tiflow.sched.actions.repairs.workflow_retries import WorkflowRetry
@@ -133,6 +134,19 @@ class Clients:
         for _ in range(3):
             self.spawn(start(unique="c"))
             yield self.rng.choice((0, 20, 200))
+        yield from self._repeat_recent("c")
+
+    def _repeat_recent(self, key):
+        """Start the arguments of a recent job again, without `if_exists`."""
+        recent = [work for work in self.oracle.created[-10:] if work.request.unique == key and not work.sources]
+        if recent:
+            earlier = self.rng.choice(recent[-2:])
+            fields = {"items": earlier.request.items} if earlier.request.items is not None else {}
+            work, _ = self._new_work(
+                earlier.request.project, "plain", [], is_job=True, program=earlier.program, **fields
+            )
+            work.request = replace(earlier.request, id=work.request.id, overrides=None)
+            yield from self._start(work, [])
 
     def start_gang(self):
         yield from self._start_job(self.rng.choice(("gang", "app/gang")), items=self.rng.randint(1, catalog.GANG_MAX))
@@ -158,8 +172,7 @@ class Clients:
             fields["delay_ms"] = self.rng.randint(1, 1_500)
         if self.world.chance(0.5):
             fields["overrides"] = self._some_options(project, is_task=function in catalog.TASKS)
-        if "unique" in fields:
-            if_exists = self.rng.choice(("join", "queue", "replace"))
+        if "unique" in fields and (if_exists := self.rng.choice(("join", "queue", "replace", None))):
             fields["overrides"] = with_values(fields.get("overrides"), {"if_exists": if_exists})
         recent = [work for work in self.oracle.created[-10:] if work.request.id and not work.request.client]
         candidates = [job for job in recent if job.request.project == project]
@@ -527,20 +540,27 @@ def _start_and_check_join(state, request, token, sources):
     """A job may begin or be canceled right after it was joined, so only the action itself can tell."""
     earlier = state.receipts.get(token.client)
     before = duplicates_of(state, request)
+    last = jobs_with_key(state, request)[-1:] if request.unique else []
+    if_exists = if_exists_of(request)
     receipt = jobs.start(state, request, token, sources)
+    if receipt is not earlier and if_exists is None:
+        equal = [job.uid for job in last if job.request.arguments == request.arguments and not is_given_up(job)]
+        require(equal == ([] if receipt.is_new else [receipt.uid]), request.id, f"has got {receipt} behind {last}")
     for old in before:
         job = state.calls[old.uid]
         if job.request.arguments != old.request.arguments:
             require(receipt is not earlier and not old.attempt, request.id, f"has changed the arguments of {old}")
             require(job.start_at_ms == old.start_at_ms, request.id, f"has postponed {old}")
     if receipt is not earlier and not receipt.is_new:
-        job, if_exists = state.calls[receipt.uid], request.overrides.values.if_exists
+        job = state.calls[receipt.uid]
         require(
             job_state(state, job) in ("waiting", "running", "retrying", "pausing", "paused"),
             request.id,
             f"has joined {job}",
         )
-        require(if_exists == "join" or (if_exists == "queue" and not job.attempt), request.id, f"has joined {job}")
+        require(
+            if_exists != "replace" and not (if_exists == "queue" and job.attempt), request.id, f"has joined {job}"
+        )
         if if_exists == "queue":
             last = [one for one in duplicates_of(state, request) if not is_given_up(one)][-1]
             require(last.request.arguments == request.arguments, request.id, "has lost the newest arguments")

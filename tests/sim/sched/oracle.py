@@ -13,6 +13,7 @@ from tests.sim.sched import catalog
 from tests.sim.sched.apis import Waits, bucket_of, cost_of
 from tiflow.sched.actions import limits, retries
 from tiflow.sched.actions.data import results
+from tiflow.sched.actions.duplicates.unique_jobs import if_exists_of
 from tiflow.sched.state.calls import CANCELLATIONS, CallRequest, Code, Kind, Role
 from tiflow.sched.state.options import CallOptions
 from tiflow.spec import steps
@@ -480,7 +481,7 @@ class Oracle:
     def _may_be_replaced(self, work):
         newer = [other for other in self._with_same_key(work) if other.uid > work.uid]
         duplicates = [other for other in newer if other.request.function == work.request.function]
-        return any(other.request.overrides.values.if_exists == "replace" for other in duplicates)
+        return any(if_exists_of(other.request) == "replace" for other in duplicates)
 
     def _may_lose_owner(self, work):
         owner = work.owner

@@ -18,7 +18,7 @@ from tiflow.sched.actions import (
 )
 from tiflow.sched.actions.busy import grace, held_workflows, spare_quantum
 from tiflow.sched.actions.data import results
-from tiflow.sched.actions.duplicates import newest_arguments, repeated_starts
+from tiflow.sched.actions.duplicates import newest_arguments, repeated_starts, unique_jobs
 from tiflow.sched.actions.recovery import long_leases, outages
 from tiflow.sched.actions.repairs import manual_retries, upgrading
 from tiflow.sched.actions.schedules import backfills, due_runs, runs
@@ -109,6 +109,14 @@ PLANTS = {
     "queue-keeps-old-arguments": Plant(
         (Edit(newest_arguments, "update", "state.calls.put(updated)", "job"),),
         changes={"activities": ("start_duplicates",)},
+    ),
+    "default-joins-other-arguments": Plant(
+        (Edit(unique_jobs, "_join_last_if_equal", "newest_arguments.has_same_input(job.request, request)", "True"),),
+        changes={"activities": ("start_duplicates",)},
+    ),
+    "default-joins-a-canceled-job": Plant(
+        (Edit(unique_jobs, "_join_last_if_equal", "calls.is_given_up(job) or ", ""),),
+        changes={"activities": ("start_duplicates", "cancel")},
     ),
     "joins-another-function": Plant(
         (Edit(Callee, "is_same", "self.function == other.function", "True"),),

@@ -58,7 +58,9 @@ def drain_and_queue_work(site: Site) -> None:
     assert site.take_effects() == sorted(EFFECTS_BEFORE.split())
 
 
-def end_drain(site: Site) -> None:
+def end_drain(site: Site, *, has_old_version: bool = True) -> None:
+    if has_old_version:
+        site.python("user.py", "join_stored_version")
     site.python("user.py", "join")
     site.tiflow("executor", "drain", "e1", "e2", "--undo")
 
@@ -136,7 +138,7 @@ def test_work_that_began_after_the_upgrade_finishes_after_the_way_back(site: Sit
 
     site.installed = previous
     roll_executors(site.cluster, patch(previous))
-    end_drain(site)
+    end_drain(site, has_old_version=False)
     roll_masters(site.cluster, patch(previous))
 
     assert versions(site.cluster) == ({PREVIOUS}, {PREVIOUS})

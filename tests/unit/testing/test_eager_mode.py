@@ -150,13 +150,28 @@ def test_a_failure_that_nobody_reads_fails_the_block(call):
 def test_a_delayed_job_waits_until_the_test_skips_time(tiflow_eager):
     later = echo.options(delay="1h", unique="key")
     first, canceled = later.start(1), echo.options(delay=5).start(2)
-    assert later.start(2) == first
+    assert later.start(1) == first
     with pytest.raises(TimeoutError):
         first.result(timeout=0)
     canceled.cancel()
     tiflow_eager.skip_time()
     assert (first.info().state, canceled.info().state) == ("succeeded", "canceled")
     assert later.start(3).result() == 3
+
+
+def test_unique_keeps_newer_arguments_unless_it_is_told_to_join(tiflow_eager):
+    later = echo.options(delay="1h", unique="key")
+    joining = later.options(if_exists="join")
+
+    @tiflow.workflow
+    def relay():
+        return [later.start(3).is_new, later.start(3).is_new, joining.start(4).is_new]
+
+    jobs = [later.start(1), later.start(2), later.start(2), joining.start(9)]
+    assert [job.is_new for job in jobs] == [True, True, False, False]
+    assert relay.start().result() == [True, False, False]
+    tiflow_eager.skip_time()
+    assert tiflow.gather(jobs) == [1, 2, 2, 2]
 
 
 @pytest.mark.parametrize("option", ["deadline", "expires"])

@@ -98,7 +98,8 @@ def _job(settings: AppSettings, found: Mapping[str, Found], name: str, upload: U
     task = with_call_options(task, given, _directory_for(given, settings))
     task = with_packages(replace(task, work=replace(work, function=function.target)), settings, upload)
     spec = JobSpec("", open=function.is_workflow, is_call=not function.is_workflow)
-    spec = ship.ship_job(with_job_options(spec, given, None), upload)
+    # A version stores no mark of `wire.job_to_send`, because `AppFunction.always_joins` decides.
+    spec = ship.ship_job(replace(with_job_options(spec, given, None), always_joins=True), upload)
     follow_ups = {key: _job(settings, found, other, upload, depth + 1) for key, other in function.follow_ups.items()}
     return replace(spec, task=task, **follow_ups)
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from tiflow.client.shipping import checks, program
 from tiflow.client.shipping.sent_paths import with_paths_of_executors
 from tiflow.client.shipping.uploads import Upload
+from tiflow.compat import wire
 from tiflow.python import code
 from tiflow.spec.data.items import paginate
 from tiflow.spec.follow_ups import changed
@@ -18,7 +19,7 @@ from tiflow.spec.validate import check_task_spec
 
 def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
     """Return the job in the form that masters accept. `upload.flush` stores its blobs. Raises TiflowError."""
-    return changed(spec, lambda one: replace(one, task=_ship_of_job(one.task, upload)))
+    return changed(spec, lambda one: replace(wire.job_to_send(one), task=_ship_of_job(one.task, upload)))
 
 
 def _ship_of_job(task: TaskSpec, upload: Upload) -> TaskSpec:

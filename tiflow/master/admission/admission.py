@@ -14,6 +14,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.master.admission import named_calls, rows
 from tiflow.master.admission.rows import Admitted
 from tiflow.master.translation import options, payloads
+from tiflow.sched.actions.duplicates.unique_jobs import if_exists_of
 from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.spec import model, validate
 from tiflow.spec.deployed.apps import DESCRIBE_APP, deployed_work
@@ -73,7 +74,8 @@ def admit_task_spec(task: TaskSpec, project: str) -> Admitted:
 
 def admit_copy(job: Call, spec: JobSpec, job_id: str, by: str) -> Admitted:
     """Admit a copy of a job, given the result of `payloads.spec_of`. The copy keeps the time of a scheduled run."""
-    spec, request = replace(spec, id=job_id), job.request
+    request = job.request
+    spec = replace(spec, id=job_id, always_joins=if_exists_of(request) == "join")
     task = spec.task
     if payloads.is_deployed(request.function) and not payloads.is_child(job):
         return named_calls.admit_copy_of_call(request, spec, by)

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from tiflow.compat import versions
+from tiflow.compat import versions, wire
 from tiflow.errors import InvalidArgument
 from tiflow.master.admission import admission, starting
 from tiflow.master.admission.rows import Admitted
@@ -34,6 +34,11 @@ def admit_child(state: State, parent: Call, spec: JobSpec, *, is_owned: bool) ->
     of_parent = options_of(state, parent)
     labels = {key: value for key, value in of_parent.labels if key == "version"} | spec.labels
     spec = replace(spec, id=job_id, project=project, labels=labels, headers=dict(of_parent.headers) | spec.headers)
+    if spec.unique and spec.if_exists == "join":
+        spec = wire.read_job(spec)
+        work = payloads.task_spec_of(state, parent).work
+        if isinstance(work, Python) and work.rules < model.EQUAL_JOINS:
+            spec = replace(spec, always_joins=True)
     template = _deployed_template(state, parent, spec.task)
     # A started job follows the current version. If a deploy has removed its function, it keeps its parent's code.
     if template is not None and (is_owned or template.name in state.index.current):

@@ -205,7 +205,7 @@ def admit_copy_of_call(request: CallRequest, spec: JobSpec, by: str) -> Admitted
     validate.check_job_fields(spec)
     explicit = () if request.overrides is None else request.overrides.names
     copy = replace(request, id=spec.id, by=by, digest=0, key="", cause=None, handlers=(), schedule="")
-    admitted = _with_overrides(copy, request.overrides, {}, spec, explicit)
+    admitted = _with_overrides(copy, request.overrides, options.job_options(spec, ["if_exists"]), spec, explicit)
     return replace(admitted, sources=rows.sources_of(spec.task.work.input_jobs))
 
 
@@ -266,6 +266,8 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
     if template.version:
         function = payloads.function_of(template)
         declared, key_pattern = function.job, function.key_pattern(task)
+        if "if_exists" not in given and function.always_joins(task):
+            declared = replace(declared, always_joins=True)
         parameters = tuple(one.name for one in function.parameters if one.kind <= POSITIONAL_OR_KEYWORD)
     spec = with_caller_options(declared, given)
     call = spec.call or model.CallDetails()
@@ -279,7 +281,7 @@ def _check_options(state: State, template: Template, given: Mapping[str, Any]) -
     if given:
         _check_combination(spec, call, task)
 
-    given_fields = {JOB_FIELDS.get(name) for name in given}
+    given_fields = {"if_exists", *map(JOB_FIELDS.get, given)}  # the scheduler reads it only from the request
     values = options.job_options(spec, [name for name, field in options.JOB_OPTIONS.items() if field in given_fields])
     request = CallRequest(
         template.name, project=project, unique=spec.unique, delay_ms=spec.delay_ms, start_at_ms=spec.start_at_ms

@@ -15,6 +15,7 @@ from tiflow.compat import versions, wire
 from tiflow.master.translation import options, payloads
 from tiflow.master.translation.cache import Cache
 from tiflow.sched.actions import limits
+from tiflow.sched.actions.duplicates.unique_jobs import if_exists_of
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import CallRequest
@@ -72,7 +73,9 @@ def with_signal(admitted: Admitted, signal: StartSignal) -> Admitted:
     if not admitted.request.unique:
         reason = "needs the option unique, whose key finds the run that receives it; add a key, or use Job.signal"
         raise InvalidField("signal", reason, signal.name)
-    return replace(admitted, signal=signal)
+    request = admitted.request
+    overrides = options.with_values(request.overrides, {"if_exists": if_exists_of(request) or "join"})
+    return replace(admitted, request=replace(request, overrides=overrides), signal=signal)
 
 
 def deployed_name(spec: JobSpec) -> str:

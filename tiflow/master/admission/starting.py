@@ -15,6 +15,7 @@ from tiflow.master.translation.input_jobs import check_command_has_results
 from tiflow.sched.actions import calls, jobs, limits
 from tiflow.sched.actions.admin.secrets import find_secret
 from tiflow.sched.actions.duplicates import repeated_starts, unique_jobs
+from tiflow.sched.actions.duplicates.newest_arguments import has_same_input
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import find_callee, find_template
@@ -233,6 +234,8 @@ def _earlier_job(state: State, admitted: Admitted, token: Token | None, holder: 
             raise id_is_taken(request.id)
         if not _callee_of(state, admitted).is_same(find_callee(state, joined.request.function)):
             raise id_is_taken(request.id, " with a different function")
+        if unique_jobs.if_exists_of(request) is None and not has_same_input(joined.request, request):
+            raise id_is_taken(request.id, " with different arguments")
         if calls.is_given_up(joined):
             raise id_was_canceled(request.id)
         return joined
@@ -241,7 +244,8 @@ def _earlier_job(state: State, admitted: Admitted, token: Token | None, holder: 
     if token is not None and token.is_idempotency_key and token.client in state.receipts:
         return None
     has_key = request.unique and holder.request.unique == request.unique and holder.outcome is None
-    if has_key and unique_jobs.if_exists_of(state, request) == "join":
+    if_exists = unique_jobs.if_exists_of(request)
+    if has_key and (if_exists == "join" or (if_exists is None and has_same_input(holder.request, request))):
         return None
     # After AlreadyExists, the client would start the same work with another id.
     if token is not None and is_generated_id(request.id):

@@ -42,7 +42,7 @@ from tiflow.master.views.problems import (
     with_acknowledgement,
     with_acknowledgements,
 )
-from tiflow.master.views.schedules import is_blocked, problem_of
+from tiflow.master.views.schedules import is_blocked, problem_of, skipped_time
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.rpc.api.overview import Acknowledge, AcknowledgeAll, AcknowledgeExecutor, GetOverview
@@ -61,7 +61,7 @@ from tiflow.views.overview import ExpiringToken, Overview, Problem
 from tiflow.views.records import JobInfo, JobPage, MetadataInfo
 
 _JOB_STATES = ("stopped", "failed", "retrying", "undelivered", "failing", "overdue", "snoozing", "waiting")
-STATES = (*RISKS, "gone", "unhealthy", "full", "blocked", *_JOB_STATES)
+STATES = (*RISKS, "gone", "unhealthy", "full", "blocked", "skipped", *_JOB_STATES)
 EACH_MAX = 5  #: maximum number of problems shown per state
 JOBS_MAX = 100  #: maximum number of jobs examined per state
 PAUSED_MAX = 20_000  #: paused jobs that are searched for those that a restore has paused
@@ -361,7 +361,9 @@ async def _schedules(state: State, principal: Principal, now_ms: int) -> list[Pr
         if reason:
             at_ms, revision = schedule.last_firing.at_ms or None, _blocked_revision(state, schedule)
             problems.append(Problem("schedule", schedule.name, "blocked", reason, at_ms, revision=revision))
-    return problems
+        if principal.sees(schedule.project) and (skipped := skipped_time(state, schedule)):
+            problems.append(skipped)
+    return sorted(problems, key=attrgetter("is_minor"))
 
 
 def _blocked_revision(state: State, schedule: Schedule) -> int:

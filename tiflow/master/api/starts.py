@@ -11,6 +11,7 @@ from time import perf_counter
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tiflow.compat import wire
 from tiflow.daemon.offload import offload
 from tiflow.daemon.pacing import next_slice
 from tiflow.errors import NotFound, OutcomeUnknown, PermissionDenied, Rejected, TiflowError, Unavailable
@@ -175,6 +176,7 @@ def _explain_colon(error: Rejected, given: Start) -> None:
 
 
 async def admit_spec(spec: JobSpec, caller: Caller) -> Admitted:
+    spec = wire.read_job(spec)
     if admission.is_expensive(spec):
         return await offload(lambda: admission.admit(spec, caller.name))
     return admission.admit(spec, caller.name)

@@ -126,15 +126,19 @@ def _belongs_to_code(selector: Selector, task: TaskSpec) -> bool:
 
 
 def job_options(spec: JobSpec, names: Iterable[str] = JOB_OPTIONS) -> dict[str, Any]:
-    """Return the options of a job spec as values for the fields of `CallOptions` that `names` lists."""
+    """Return the options of a job spec as values for the fields of `CallOptions` that `names` lists.
+
+    `if_exists` is left out unless the user has chosen it; see `unique_jobs.if_exists_of`."""
     values = {name: getattr(spec, JOB_OPTIONS[name]) for name in names}
     for name in values.keys() & _PAIRS:
         values[name] = tuple(values[name].items())
+    if spec.if_exists == "join" and not spec.always_joins:
+        values.pop("if_exists", None)
     return values
 
 
 def without_defaults(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in values.items() if value != getattr(_DEFAULTS, name)}
+    return {name: value for name, value in values.items() if name == "if_exists" or value != getattr(_DEFAULTS, name)}
 
 
 def with_values(overrides: Overrides | None, values: Mapping[str, Any]) -> Overrides | None:

@@ -22,7 +22,7 @@ from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import all_task_specs, changed
 from tiflow.spec.images import with_inherited_image, with_selector
 from tiflow.spec.limits import LimitSpec
-from tiflow.spec.model import FILLED_KEYS, JobSpec, Program, Python, TaskSpec
+from tiflow.spec.model import EQUAL_JOINS, FILLED_KEYS, JobSpec, Program, Python, TaskSpec
 from tiflow.spec.record import Record
 from tiflow.spec.rules import Length, OneOf
 
@@ -105,6 +105,12 @@ class AppFunction(Record, frozen=True):
         if self.job.unique and isinstance(work, Python) and work.rules >= FILLED_KEYS:
             return KeyPattern(self.job.unique, self.parameters, self.passing)
         return None
+
+    def always_joins(self, code: TaskSpec) -> bool:
+        """Return `JobSpec.always_joins` for the decorator. See `key_pattern` for `code`."""
+        if not self.job.unique or self.job.if_exists != "join":
+            return False
+        return "if_exists" in self.option_texts() or (isinstance(code.work, Python) and code.work.rules < EQUAL_JOINS)
 
     def option_texts(self) -> dict[str, Raw]:
         """Return the JSON text of each option. The leader has checked that they can be decoded."""

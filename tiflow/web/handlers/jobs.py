@@ -12,6 +12,7 @@ from msgspec.structs import asdict, fields, replace
 from tiflow.base.clock import SystemClock
 from tiflow.base.durations import parse_duration_ms
 from tiflow.base.ids import new_id
+from tiflow.compat import wire
 from tiflow.daemon.tasks import at_most
 from tiflow.errors import (
     AlreadyExists,
@@ -166,7 +167,7 @@ async def submit_job(call: RouteRequest) -> JobResponse:
 
 async def start_tree(call: RouteRequest, tree: dict[str, Any], name: str, *, dry_run: bool = False) -> JobInfo:
     """Start the job that `tree` describes with the keys of a job file. Error messages refer to `tree` as `name`."""
-    spec = await _spec(call, tree, name)
+    spec = wire.job_to_send(await _spec(call, tree, name))
     if spec.task.items_from:
         raise InvalidArgument(
             "items: only schedules can have items-glob or items-file here; send the items as a list"

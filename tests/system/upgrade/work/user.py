@@ -114,10 +114,15 @@ def queue() -> None:
     eventually(lambda: leader_overview(client).metadata.behind == 0, WAIT_S)
 
 
+def join_stored_version() -> None:
+    """A decorator that an earlier release has deployed joins a job with other arguments."""
+    assert client.function("shop/sync").start("bob").id == "sync"
+
+
 def join() -> None:
     """Repeat the starts with `unique` keys while their jobs are still queued."""
-    assert client.function("shop/sync").start("bob").id == "sync"
-    assert ship.options(unique="van").start("again", Parcel(Size.LARGE, b"")).id == "unique"
+    assert client.function("shop/sync").options(if_exists="join").start("bob").id == "sync"
+    assert ship.options(unique="van", if_exists="join").start("again", Parcel(Size.LARGE, b"")).id == "unique"
 
 
 def check_schedule() -> None:

@@ -393,3 +393,35 @@ def test_a_new_deploy_refuses_a_key_that_stays_literal_in_an_old_version(key):
 
     with pytest.raises(InvalidArgument, match="m:send: unique"):
         admit(TaskSpec(Python("", (".",), rules=CURRENT_RULES)), send=function(job={"unique": key}))
+
+
+BOB = EncodedArguments(items_encode(["bob"]), 1, keys=(("bob",),))
+
+
+@pytest.mark.parametrize(
+    ("rules", "declared", "options", "joins"),
+    [
+        (CURRENT_RULES, b"{}", {}, False),
+        (CURRENT_RULES, b"{}", {"if_exists": "join"}, True),
+        (CURRENT_RULES, b'{"if_exists":"join"}', {}, True),
+        (CURRENT_RULES, b'{"if_exists":"join"}', {"if_exists": None}, False),
+        (model.UNSET_FIELDS, b"{}", {}, True),
+    ],
+)
+def test_other_arguments_join_only_on_request_or_in_a_stored_version(rules, declared, options, joins):
+    cluster = Cluster()
+    send = replace(function(job={"unique": "key"}), options=declared)
+    deploy(cluster, str(rules), TaskSpec(Python("", (".",), rules=rules)), send=send)
+
+    assert (call(cluster).uid == call(cluster, BOB, **options).uid) == joins
+
+
+def test_an_id_never_returns_a_job_with_other_arguments():
+    cluster = Cluster()
+    deploy(cluster, "e", TaskSpec(Python("", (".",), rules=CURRENT_RULES)), send=function(job={"unique": "key"}))
+    first = call(cluster, id="own")
+
+    for id in ("own", "joined", "joined"):
+        assert call(cluster, id=id).uid == first.uid
+        with pytest.raises(AlreadyExists, match="different arguments"):
+            call(cluster, BOB, id=id)

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.sched.support import Cluster
+from tiflow.compat import wire
 from tiflow.errors import AlreadyExists, InvalidArgument, Unavailable
 from tiflow.exec.data.results import ResultWriter
 from tiflow.master.admission import admission, starting
@@ -21,7 +22,7 @@ from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.state.calls import Call, Outcome, Phase
 from tiflow.sched.state.cluster import Project
 from tiflow.spec.data.items import items_encode
-from tiflow.spec.model import Blob, Command, JobSpec, Python, TaskSpec
+from tiflow.spec.model import CURRENT_RULES, FIRST_RULES, UNSET_FIELDS, Blob, Command, JobSpec, Python, TaskSpec
 from tiflow.spec.steps import (
     AWAIT,
     CALL,
@@ -45,10 +46,10 @@ ITEMS = items_encode([{}])
 LARGE = Blob("0" * 64, 100_000)
 
 
-def start(slots: int = 4) -> tuple[Cluster, Call]:
+def start(slots: int = 4, rules: int = FIRST_RULES) -> tuple[Cluster, Call]:
     cluster = Cluster()
     cluster.join(slots=slots)
-    task = TaskSpec(Python("shop:order", runs_as="workflow", code=b"code"), items=ITEMS)
+    task = TaskSpec(Python("shop:order", runs_as="workflow", code=b"code", rules=rules), items=ITEMS)
     admitted = admission.admit(JobSpec("order", task, open=True), "ada")
     return cluster, cluster[cluster.run(starting.start, admitted, Token("client", 1, cluster.now_ms)).uid]
 
@@ -119,7 +120,7 @@ def test_a_workflow_keeps_the_calls_that_fit_into_its_quota_and_tries_again_late
 
 def start_job(cluster: Cluster, workflow: Call, **fields: Any) -> Call:
     """Let step 1 start a command, and return the job."""
-    child = JobSpec("child", COMMAND, is_call=True, **fields)
+    child = wire.job_to_send(JobSpec("child", COMMAND, is_call=True, **fields))
     ask(cluster, workflow, begin=StepSpec(1, START, "true"), child=child)
     return call_of(cluster, workflow, 1)
 
@@ -159,6 +160,15 @@ def test_a_workflow_that_has_joined_a_map_gets_an_error_instead_of_none():
     (step,) = ask(cluster, workflow, after=1, begin=WAIT).steps
 
     assert step.outcome.error == "job map has no result: it is a map, whose results only a task can read"
+
+
+@pytest.mark.parametrize(("rules", "joins"), [(UNSET_FIELDS, True), (CURRENT_RULES, False)])
+def test_only_a_stored_workflow_joins_a_job_with_other_arguments(rules: int, joins: bool):
+    cluster, workflow = start(rules=rules)
+    other = JobSpec("other", replace(COMMAND, items=items_encode(["old"])), unique="key", is_call=True)
+    cluster.run(starting.start, admission.admit(other, "ada"), Token("other", 1, cluster.now_ms))
+
+    assert (start_job(cluster, workflow, unique="key").request.id == "other") == joins
 
 
 @pytest.mark.parametrize("digest", [7, 8])

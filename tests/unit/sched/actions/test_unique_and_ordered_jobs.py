@@ -46,11 +46,25 @@ def cluster() -> Cluster:
 # ---- unique
 
 
+def test_by_default_a_start_joins_only_the_last_job_in_line_with_equal_arguments(cluster: Cluster) -> None:
+    def start(arguments: bytes, function: str = "f") -> int:
+        return cluster.start(function, unique="key", arguments=arguments)
+
+    cluster.function("undo")
+    cluster.start(unique="kex", arguments=b"old")
+    cluster.drain_work()
+    line = [start(b"old"), start(b"new"), start(b"old"), start(b"old", "undo"), start(b"old")]
+    assert start(b"old") == line[-1]
+    assert cluster.start(unique="key", arguments=b"other", overrides=own(if_exists="join")) == line[-1]
+    assert [call.uid for call in cluster.drain_work()] == line
+    assert len(set(line)) == 5
+
+
 @pytest.mark.parametrize("items", [None, 1])
 def test_one_job_runs_and_one_waits(cluster: Cluster, items: int | None) -> None:
     fields = {"unique": "key", "overrides": own(if_exists="queue"), "items": items}
     first, second, third = (cluster.start(**fields) for _ in range(3))
-    assert first != second == third == cluster.start(unique="key")
+    assert first != second == third == cluster.start(unique="key", items=items)
     cluster.report(cluster.running()[0], Code.RAISED)
     cluster.elect()
     assert not cluster.running()

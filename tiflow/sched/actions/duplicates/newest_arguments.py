@@ -18,6 +18,11 @@ from tiflow.sched.state.state import State
 _input_of = attrgetter("arguments", "items", "scheduled")  #: the time becomes the argument for `tiflow.SCHEDULED`
 
 
+def has_same_input(old: CallRequest, new: CallRequest) -> bool:
+    """Whether two requests certainly have equal arguments. Masters load no pickles, so they compare encodings."""
+    return _input_of(old) == _input_of(new)
+
+
 def update(state: State, job: Call, request: CallRequest, level: Level, *, has_inputs: bool) -> Call | None:
     """Give a waiting job the arguments of a newer request, and return it; None if the request needs its own job.
 
@@ -26,7 +31,7 @@ def update(state: State, job: Call, request: CallRequest, level: Level, *, has_i
     """
     if job.started_at_ms:
         return None
-    if _input_of(job.request) == _input_of(request):
+    if has_same_input(job.request, request):
         return job
     template = template_of(state, job)
     if template is None or has_inputs or not _can_change(state, job, request):

@@ -1,12 +1,14 @@
 """Decides whether a new job joins, replaces or waits behind a job with the same id or `unique` key (`if_exists`)."""
 
+import sys
+
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.sched.actions import calls
 from tiflow.sched.actions.cancel_and_pause import cancel_call
 from tiflow.sched.actions.duplicates import newest_arguments
-from tiflow.sched.actions.lookup import duplicates_of, with_origins
+from tiflow.sched.actions.lookup import duplicates_of, find_callee, with_origins
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import ENDED, Call, CallRequest, Code, Event, Outcome
 from tiflow.sched.state.state import State
@@ -34,8 +36,10 @@ def join_or_make_way(
             return join(state, job, request)
     if not request.unique:
         return None
+    if_exists = if_exists_of(request)
+    if if_exists is None:
+        return _join_last_if_equal(state, request, starter)
     others = [job for job in duplicates_of(state, request) if not is_within(state, starter, job)]
-    if_exists = if_exists_of(state, request)
     for job in reversed(others):
         if if_exists == "replace":
             _replace(state, job, request)
@@ -48,6 +52,20 @@ def join_or_make_way(
             if updated is None:
                 return None
             return join(state, updated, request)
+    return None
+
+
+def _join_last_if_equal(state: State, request: CallRequest, starter: int) -> Call | None:
+    """An earlier job in line cannot stand in for the request, because a later one may undo its work."""
+    last = state.index.unique.last_below((request.project, request.unique, sys.maxsize))
+    if last is None or last[:2] != (request.project, request.unique):
+        return None
+    job = state.calls[last[2]]
+    if calls.is_given_up(job) or is_within(state, starter, job):
+        return None
+    is_same_function = find_callee(state, request.function).is_same(find_callee(state, job.request.function))
+    if is_same_function and newest_arguments.has_same_input(job.request, request):
+        return join(state, job, request)
     return None
 
 
@@ -69,13 +87,11 @@ def join(state: State, job: Call, request: CallRequest) -> Call:
     return state.calls.put(replace(job, request=shared, request_bytes=len(_encode(shared))))
 
 
-def if_exists_of(state: State, request: CallRequest) -> IfExists:
+def if_exists_of(request: CallRequest) -> IfExists | None:
+    """Return None for the default rule. Admission copies the choice of a deployed decorator into the request."""
     if request.overrides is not None and "if_exists" in request.overrides.names:
         return request.overrides.values.if_exists
-    template = state.index.current.get(request.function)
-    if template is None:  # it is not stored yet, so it is the template of a script, which has no options of jobs
-        return "join"
-    return template.options.if_exists
+    return None
 
 
 def is_within(state: State, uid: int, job: Call) -> bool:

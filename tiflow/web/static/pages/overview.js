@@ -107,7 +107,8 @@ function More({ state }) {
   const ofSchedules = { blocked: "schedules", skipped: "schedules" };
   const page = { gone: "executors", unhealthy: "executors", ...ofSchedules, ...ofData }[state] ?? "jobs";
   const late = { overdue: "waiting,running,retrying,paused", snoozing: "running" };
-  const listed = { failing: "running,retrying", stopped: "paused", blocked: "", skipped: "", ...late }[state] ?? state;
+  const listed =
+    { failing: "running,retrying", stopped: "paused", blocked: "", skipped: "", ...late }[state] ?? state;
   const target = href(page, "", { state: listed });
   return html` <a class="tag" href=${target}>More ${state} ${page}</a>`;
 }
