@@ -19,7 +19,7 @@ from tiflow.errors import NotFound, TiflowError, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
 from tiflow.rpc.api.attempts import ListTasks
-from tiflow.rpc.api.blobs import KeepBlobs, RenewPins
+from tiflow.rpc.api.blobs import KeepBlobs, ReadResult, RenewPins
 from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import (
@@ -218,6 +218,10 @@ class FakeMaster:
     def list_tasks(self, request: ListTasks, context: Any) -> list[TaskInfo]:
         tasks = self.tasks.get(request.id, [])
         return [task for task in tasks if task.index >= request.start][: request.limit]
+
+    def read_result(self, request: ReadResult, context: Any) -> bytes:
+        """No result has a copy."""
+        return b""
 
     def rerun_lost(self, request: RerunLost, context: Any) -> bool:
         self.enter(request, context)
