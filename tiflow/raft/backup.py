@@ -158,7 +158,10 @@ def load(path: Path) -> Backup:
 def decode(data: bytes, path: Path) -> Backup:
     """Decode the backup from `path`. Raises InvalidArgument, like `load`."""
     if data[: len(MAGIC)] != MAGIC:
-        raise InvalidArgument(f"{path}: not a backup file; name a file that `tiflow cluster backup` has written")
+        raise InvalidArgument(
+            f"{path}: not a backup file, or written by an incompatible version of tiflow; name a file that "
+            "`tiflow cluster backup` has written"
+        )
     if zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
         raise InvalidArgument(f"{path}: does not match its checksum; copy the file again, or take a new backup")
     try:
