@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import tiflow
+from tests.support.calls import start_command
 from tests.support.cluster import SLOWDOWN, Cluster, eventually
 from tests.system.rest.downloads import get
 from tiflow.client.jobs.job import task_ends
@@ -93,6 +94,38 @@ def test_a_running_map_keeps_or_repeats_the_results_of_an_executor_that_leaves(
     assert len((tmp_path / "runs").read_text().split()) == (6 if leaving == "crash" else 3)
 
 
+def test_a_map_waits_for_a_silent_executor_and_repeats_its_scattered_results(new_cluster: NewCluster, tmp_path: Path):
+    """The lease of the executor outlasts the patience for a copy, and the lost results exceed one rerun."""
+    patch = (
+        "from tiflow.master.blobs import result_copies as c; c.FILL_S, c.FAILING_S_MAX = 1e6, 0; "
+        "c.manual_retries.RANGES_MAX = 2"
+    )
+    cluster = new_cluster(
+        masters=1, executors=1, slots=2, patches={"m1": patch}, master_config={"keepalive-ttl": "5s"}
+    )
+    cluster.let_tasks_change(tmp_path)
+    (tmp_path / "gate").touch()
+    sizes = [1_000, 1, 1_001, 2, 1_002, 3, 1_003]
+    cluster.patch(
+        "e1", "from tiflow.exec.prepare import blobs; blobs.write_pack = lambda *_: __import__('time').sleep(600)"
+    )
+    cluster.kill("e1")
+    cluster.restart("e1")
+    cluster.add_executor("e2")
+    cluster.wait_executors(2)
+    cluster.client().admin.drain("e2")
+    start_command(cluster.client(), ["sleep", "600"])
+    job = start(cluster, sizes, tmp_path / "gate")
+    eventually(lambda: "being copied" in "".join(job.info().waiting))
+
+    cluster.kill_host("e1")
+    cluster.client().admin.undrain("e2")
+
+    assert job.wait(LONG_S).state == "succeeded"
+    assert cluster.client().job(job.id).result(LONG_S) == list(map(text_of, sizes))
+    assert not job.info().warnings
+
+
 def test_a_map_without_room_for_copies_succeeds_and_says_so(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=2, master_config={"data": {"quota": "1MiB", "lease": "2s"}})
     first = start(cluster, [300_000, 300_001])
@@ -107,10 +140,17 @@ def test_a_map_without_room_for_copies_succeeds_and_says_so(new_cluster: NewClus
     eventually(lambda: first.info().warnings, within_s=LONG_S)
 
 
-def test_a_single_machine_makes_no_copies(new_cluster: NewCluster):
+def test_a_single_machine_makes_no_copies_so_its_drain_fails_beside_a_successor(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=1)
     job = start(cluster, [1_000, 1_001])
 
     assert job.result(LONG_S) == [text_of(1_000), text_of(1_001)]
     assert not job.info().warnings
     assert not any(row.has_copy for row in task_ends(job))
+    assert cluster.cli("executor", "drain", "e1", "--wait").returncode == 0
+    cluster.client().admin.undrain("e1")
+
+    cluster.add_executor("e2")
+    cluster.wait_executors(2)
+    drain = cluster.cli("executor", "drain", "e1", "--wait")
+    assert (drain.returncode, f"only on executor e1: {job.id} (2)" in drain.stderr) == (5, True)

@@ -106,6 +106,7 @@ class FakeMaster:
         self.tasks: dict[str, list[TaskInfo]] = {}
         self.executors: list[ExecutorInfo] = []
         self.errors: list[Any] = []  #: errors of the next calls; a callable gets the context
+        self.copies: list[bytes] = []  #: of the large results in the only row, by task
         self.calls: list[str] = []
         self.on_rerun: Callable[[RerunLost], None] | None = None
         self.break_stream_after = 0  #: number of rows after which the stream breaks once; 0: never
@@ -220,8 +221,8 @@ class FakeMaster:
         return [task for task in tasks if task.index >= request.start][: request.limit]
 
     def read_result(self, request: ReadResult, context: Any) -> bytes:
-        """No result has a copy."""
-        return b""
+        assert request.index is not None
+        return b"".join(self.copies[request.index :])[request.offset :][:100_000]
 
     def rerun_lost(self, request: RerunLost, context: Any) -> bool:
         self.enter(request, context)

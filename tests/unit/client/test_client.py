@@ -667,6 +667,18 @@ def test_large_results_are_fetched_shortly_before_they_are_read(
     assert len(list(results)) == 19
 
 
+@pytest.mark.parametrize("sizes", [(300, 250_000, 400, 500), (250_000, 300, 99_000, 2_000, 400)])
+def test_copies_are_read_although_their_parts_end_within_a_result(client: Client, master: Any, executor: Any, sizes):
+    texts = [str(task) * size for task, size in enumerate(sizes)]
+    master.copies = list(map(encode, texts))
+    kept = [executor.keep(task, data) for task, data in enumerate(master.copies)]
+    master.add_job("a", len(sizes))
+    master.add_row("a", 0, len(sizes), values(*kept), executor="gone", has_copy=True)
+    master.end("a")
+
+    assert list(client.job("a").results()) == texts
+
+
 def test_a_damaged_result_is_fetched_again(client: Client, master: Any, executor: Any):
     master.add_job("a", 1)
     master.add_row("a", 0, 1, values(executor.keep(0, encode("good"))), executor="u", address=executor.address)

@@ -16,7 +16,7 @@ from tiflow.cli.common.names import EXECUTOR
 from tiflow.cli.common.options import DurationType, dry_run_option
 from tiflow.cli.common.output import echo, note
 from tiflow.cli.common.several import for_each
-from tiflow.errors import NotFound, TiflowError
+from tiflow.errors import FailedPrecondition, NotFound, TiflowError
 from tiflow.views.executors import by_name, find, matches
 
 if TYPE_CHECKING:
@@ -49,7 +49,8 @@ def drain(
     deadline.
 
     The results of started jobs are copied to other machines. Logs, output files, and the large results of `submit`
-    and `map` stay on the executor. The command warns about any jobs whose results exist only there.
+    and `map` stay on the executor. The command names any jobs whose results exist only there. With --wait, it then
+    exits with code 5, unless the cluster has no other executor.
 
     \b
     Examples:
@@ -81,7 +82,14 @@ def drain(
         done = _wait(client, done)
     code = for_each(names, partial(find, done) if dry_run or wait else start, show, as_list=bool(labels))
     with suppress(TiflowError):  # the executors are drained anyway
-        _warn_about_results(client, {one.uid: one.name for one in done.values()})
+        has_results = _warn_about_results(client, {one.uid: one.name for one in done.values()})
+        # The only executor of a cluster is drained for maintenance. Beside others, it may be about to be removed.
+        if (
+            has_results
+            and wait
+            and any(one.state != "gone" and one.name not in done for one in client.admin.executors())
+        ):
+            return code or FailedPrecondition.exit_code
     return code
 
 
@@ -136,21 +144,21 @@ def _wait(client: "Client", drained: "dict[str, ExecutorInfo]") -> "dict[str, Ex
     return drained
 
 
-def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
-    """Warn about jobs whose results would be lost with the executors. `names` maps executor uids to names.
+def _warn_about_results(client: "Client", names: dict[str, str]) -> bool:
+    """Warn about jobs whose results would be lost with the executors, and return whether there are any.
 
-    Only the newest jobs are checked, and only for a limited time.
+    `names` maps executor uids to names. Only the newest jobs are checked, and only for a limited time.
     """
     from tiflow.spec.model import KeptResult, decode_results
 
     if not names:
-        return
+        return False
     stop_s = time.monotonic() + SEARCH_S_MAX
     jobs = client.jobs(limit=SEARCH_JOBS_MAX)
     is_complete = not (jobs.next or jobs.warning)
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for id, row in _rows(client, jobs):
-        if row.executor in names and row.results and not row.has_copy:
+        if row.executor in names and row.results:
             for one in decode_results(row.results):
                 if isinstance(one, KeptResult) and not (one.url or one.is_blob):
                     counts[names[row.executor]][id] += 1
@@ -166,6 +174,7 @@ def _warn_about_results(client: "Client", names: dict[str, str]) -> None:
         )
     if not is_complete:
         echo("only the newest jobs were checked for results that exist only on a drained executor", err=True)
+    return bool(counts)
 
 
 def _rows(client: "Client", jobs: "Iterable[JobInfo]") -> "Iterator[tuple[str, EndedTasks]]":
@@ -174,4 +183,8 @@ def _rows(client: "Client", jobs: "Iterable[JobInfo]") -> "Iterator[tuple[str, E
     for job in jobs:
         if job.result_rows and job.type != "calls":  # the client of `submit` fetches its results at once
             with suppress(NotFound):  # deleted in the meantime
-                yield from ((job.id, row) for row in task_ends(client.job(job.id, uid=job.uid)))
+                handle = client.job(job.id, uid=job.uid)
+                may_lack_copies = job.is_map and handle.info().warnings
+                for row in task_ends(handle):
+                    if may_lack_copies or not row.has_copy:
+                        yield job.id, row

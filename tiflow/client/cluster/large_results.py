@@ -99,6 +99,7 @@ class Fetcher:
         self._failed: set[str] = set()  #: executors whose results had to be read from their copies
         #: by row and task, the results that have arrived together with an earlier one of their row
         self._copies: dict[tuple[int, int], bytes] = {}
+        self._copies_by_s = math.inf  #: until when to wait for holders; once, and not for each result
         self._copy_locks = [threading.Lock() for _ in range(COPY_READERS)]
         self._gone: set[str] = set()  #: executors that were gone when the masters were last asked
         #: the executor that read the store when this process could not
@@ -213,15 +214,21 @@ class Fetcher:
         with suppress(InvalidArgument):  # from masters that make no copies
             while len(data) < kept.file.size_bytes:
                 request = ReadResult(self._job_id, self._uid, row.row, len(data), kept.task)
-                if not (part := self._masters.call(request, wait=self._wait)):
+                if part := self._masters.call(request, wait=self._wait):
+                    data += part
+                    self._copies_by_s = math.inf
+                    continue
+                self._copies_by_s = min(self._copies_by_s, time.monotonic() + COPIES_S_MAX)
+                if not row.has_copy or time.monotonic() > self._copies_by_s:
                     return b""
-                data += part
+                time.sleep(WAIT_S_MAX)
         start = 0
         for task, result in enumerate(decode_results(row.results)[kept.task - row.start :], kept.task):
-            if isinstance(result, KeptResult) and not result.url and start + result.size_bytes <= len(data):
-                if start and len(self._copies) < COPIES_AHEAD_MAX:
-                    self._copies[row.row, task] = bytes(data[start : start + result.size_bytes])
-                start += result.size_bytes
+            if isinstance(result, KeptResult) and not result.url:
+                stop = start + result.size_bytes
+                if start and stop <= len(data) and len(self._copies) < COPIES_AHEAD_MAX:
+                    self._copies[row.row, task] = bytes(data[start:stop])
+                start = stop
         return bytes(data)
 
     def _from_executor(self, kept: StoredResult, address: str) -> bytes | str:

@@ -41,11 +41,11 @@ PACK_BYTES, PACK_RESULTS, PACK_ROWS = 8 << 20, 4_000, 200  #: a pack is full whe
 #: the number of blobs and the work that a crash repeats.
 FILL_S, FILL_SHARE = 10.0, 0.02
 PAUSE_S = 0.5
-FAILING_S_MAX = 60.0  #: after this time, the job goes on without the copies
+FAILING_S_MAX = 60.0  #: if no machine takes the copies for this long, the job goes on without them
 RERUNS_MAX = 3  #: for results that a running executor cannot find
 LACKS_COPIES = (
-    "some results have no copy on another machine, because a quota or a disk was full or a machine is down; "
-    "save them with `tiflow job results ID --output FILE`"
+    "some results have no copy on another machine, because a quota or a disk was full or a machine was down, so they "
+    "last only as long as their executor; `tiflow job results ID --output FILE` saves those that are left"
 )
 
 log = structlog.get_logger()
@@ -117,8 +117,14 @@ class ResultCopier:
     def lacks_copies(self, state: State, job: Call) -> bool:
         """Whether some results of a map have got no copy, or have lost it. `state` may hold an archived job."""
         progress, replicator = state.maps.get(job.uid), self._replicator
-        if progress is None or progress.lacks_copies:
-            return progress is not None
+        if progress is None:
+            return False
+        if progress.lacks_copies:  # a retry may have replaced these results
+            for row, result in results.results_from(state, job.uid, 0):
+                if not results.copy_at(state, job.uid, row) and results.ranges_only_on_executor(
+                    state, job, result, row
+                ):
+                    return True
         if not (progress.has_copies and replicator.knows_holders):
             return False
         pages = (state.pages[job.uid, number] for number in range(progress.pages))
@@ -185,7 +191,7 @@ class ResultCopier:
             if owner is None or not owner.is_alive:
                 if not is_over:  # it may come back
                     return
-                await term.proposer.propose_internal(_run_again, call.uid, rows)
+                await self._repeat(call, rows)
             elif self._is_alone():
                 if not is_over:  # another machine may join
                     return
@@ -206,9 +212,12 @@ class ResultCopier:
         try:
             pack = await self._copy(call, executor, rows, job.size_bytes + sum(sizes))
         except TiflowError as error:
+            if executor not in self._term.sessions or self._replicator.is_down(executor):
+                backlog.failing_since_s = 0.0
+                raise  # it comes back, or its lease ends and its tasks run again
             backlog.failing_since_s = backlog.failing_since_s or monotonic()
             if isinstance(error, NotFound) and job.reruns < RERUNS_MAX:
-                await propose(_run_again, call.uid, rows)
+                await self._repeat(call, rows)
                 job.reruns += 1
             elif not isinstance(error, NoSpace | NotFound) and monotonic() < backlog.failing_since_s + FAILING_S_MAX:
                 raise
@@ -218,6 +227,10 @@ class ResultCopier:
         else:
             await propose(_record, call.uid, pack, dict(zip(rows, accumulate(sizes, initial=0), strict=False)))
             job.size_bytes += pack.size_bytes
+
+    async def _repeat(self, call: Call, rows: list[int]) -> None:
+        if not await self._term.proposer.propose_internal(_run_again, call.uid, rows):
+            raise Unavailable("the lost results are too scattered to be computed again at once")
 
     async def _copy(self, call: Call, executor: str, rows: list[int], job_bytes: int) -> Blob:
         """Return a pack that is on two machines. Raises NotFound if a result is lost, NoSpace or Unavailable."""
@@ -270,20 +283,22 @@ def _give_up(state: State, uid: int) -> None:
 
 
 @ends_work
-def _run_again(state: State, uid: int, rows: Sequence[int]) -> None:
-    """Repeat the tasks whose results were lost before they had a copy, unless they cannot run again."""
-    job = state.calls.get(uid)
+def _run_again(state: State, uid: int, rows: Sequence[int]) -> bool:
+    """Repeat the tasks whose results were lost before they had a copy, unless they cannot run again. Return False if
+    some are left for another call."""
+    job, lost = state.calls.get(uid), []
     if job is None:
-        return
-    ranges = []
+        return True
     for row in rows:
         if result := results.result_at(state, uid, row):
-            ranges += results.ranges_only_on_executor(state, job, result, row)
-    options = options_of(state, job)
+            lost += results.ranges_only_on_executor(state, job, result, row)
+    options, ranges = options_of(state, job), bitsets.merged(lost)
     if ranges and (job.outcome is not None or job.stop is not None or options.at_most_once or options.gang):
         _give_up(state, uid)
-    elif ranges:
-        manual_retries.recompute(state, uid, bitsets.merged(ranges))
+        return True
+    if ranges:
+        manual_retries.recompute(state, uid, ranges[: manual_retries.RANGES_MAX])
+    return len(ranges) <= manual_retries.RANGES_MAX
 
 
 @ends_work
