@@ -11,7 +11,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec import cron
 from tiflow.spec.follow_ups import kind_of
 from tiflow.spec.model import Command, Millis
-from tiflow.spec.names import shown
+from tiflow.spec.names import bare, shown
 from tiflow.views.overview import Problem
 from tiflow.views.records import BackfillInfo, PeriodInfo, RunInfo, ScheduleInfo
 
@@ -199,10 +199,13 @@ def skipped_time(state: State, schedule: Schedule) -> Problem | None:
     """Return the problem of a time that an outage or `overlap` has left without a run. The latter is minor."""
     last, name = schedule.last_firing, schedule.name
     code = last.refusal.code if last.refusal is not None else None
-    missed = last if code is Code.MISSED else schedule.first_missed
-    if missed.at_ms and history.state_at(schedule, missed.at_ms) == "missing":
-        time = cron.iso_local(missed.at_ms, "UTC")  # this master may not know the schedule's zone
-        reason = f"there was no leader at {time}; `tiflow backfill` starts the missing runs"
+    missed = last if code is Code.MISSED and last.at_ms > schedule.first_missed.at_ms else schedule.first_missed
+    first_ms, last_ms = history.first_missing_ms(schedule, missed.at_ms), max(missed.at_ms, missed.last_missed_ms)
+    if missed.at_ms and first_ms <= last_ms:
+        # in UTC, because this master may not know the schedule's zone
+        start, stop = (cron.iso_local(at_ms, "UTC") for at_ms in (first_ms, last_ms))
+        command = f"tiflow backfill {bare(name)} --from {start} --to {stop} --only missing"
+        reason = f"there was no leader at {start}; `{command}` starts the missing runs"
         return Problem("schedule", name, "skipped", reason, missed.at_ms, revision=missed.revision)
     if code is Code.OVERLAPPED and not (last.is_stuck or schedule.is_paused):
         reason = firing_note(state, schedule).removeprefix("skipped: ")

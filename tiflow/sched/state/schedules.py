@@ -25,6 +25,7 @@ class Firing(Record, frozen=True):
     blocker: str = ""  #: the id of the earlier run that had the turn at that time
     times_blocked: int = 0  #: how many consecutive times that run has blocked
     is_stuck: bool = False  #: whether that run has blocked for long enough to need attention, and has not ended
+    last_missed_ms: Annotated[Millis, Since(5)] = 0  #: in `Schedule.first_missed`, the last time of the same gap
 
 
 class EndedRun(Record, frozen=True):

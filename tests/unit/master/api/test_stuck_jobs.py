@@ -183,7 +183,12 @@ async def test_a_time_that_an_outage_has_skipped_is_reported_until_it_has_a_run(
     assert (problem.name, problem.state, problem.is_minor) == ("s", "skipped", False)
     assert "08:01:00" in problem.reason
     assert problem.revision, "it can be acknowledged"
-    cluster.backfill("08:01", "08:04")
+    cluster.backfill("08:01", "08:01")
+    assert cluster.drain_work()
+    (problem,) = (await cluster.overview()).problems
+    assert "tiflow backfill s --from 2027-01-15T08:02:00+00:00 --to 2027-01-15T08:04:00+00:00" in problem.reason
+    cluster.backfill("08:02", "08:04")
+    assert cluster.drain_work()
     assert await cluster.problems() == []
 
 

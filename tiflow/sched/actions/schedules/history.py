@@ -20,6 +20,14 @@ def state_at(schedule: Schedule, at_ms: Millis) -> RunState:
     return "missing"
 
 
+def first_missing_ms(schedule: Schedule, at_ms: Millis) -> Millis:
+    """Return the first time from `at_ms` on that no run covers. A run covers the time until the next one is due."""
+    for start_ms, stop_ms, run_state in schedule.history:
+        if start_ms <= at_ms < stop_ms and run_state != "missing":
+            at_ms = stop_ms
+    return at_ms
+
+
 def with_state(schedule: Schedule, time: ScheduledTime, run_state: RunState) -> Schedule:
     """Return a schedule whose history records this state, such as "failed", for a scheduled time."""
     start_ms, stop_ms = time.at_ms, max(time.until_ms, time.at_ms + 1)
