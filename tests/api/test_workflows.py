@@ -129,6 +129,7 @@ def test_exiting_with_zero_is_a_failure():
             job.result(LONG_S)
     with pytest.raises(tiflow.RemoteError, match="SystemExit: 0"):
         leave.submit(0).result(LONG_S)
+    assert "use `return`" in jobs[0].info().error
     assert leave.start_map([0, None]).wait(LONG_S).state == "failed"
 
 

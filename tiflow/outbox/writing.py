@@ -78,8 +78,8 @@ def find_obstacle(task: Function, queue_options: Collection[str] = ()) -> str:
     if unique:
         return (
             f"unique = {show(unique)}: the outbox prevents duplicates of {name} by the job's id, and a call with "
-            "this option may join a job with another id; remove it, and use `id` to drop repeats, or a limit "
-            "with a key to run one call at a time"
+            "this option may join a job with another id; remove it, and use a limit with a key to run one call "
+            "at a time, or an `id` for a call that must run only once"
         )
     keep_ms = option_of(task, "keep")
     if keep_ms is not None and keep_ms < KEEP_MS_MIN:

@@ -24,8 +24,8 @@ NAME_THE_GLOBAL = (
     "string; name the global in the function, as in `_ = NAME`, pass it as an argument, or move it into a module"
 )
 MOVE_THE_DATABASE = (
-    "tasks run in a temporary copy of the app, where rows would be lost; give the database an absolute path outside "
-    "the app, list it in `inputs` if tasks only read it, or use `tempfile` for scratch data"
+    "tasks run in a temporary copy of your directory, where rows would be lost; give the database an absolute path "
+    "outside it, list it in `inputs` if tasks only read it, or use `tempfile` for scratch data"
 )
 _NOTE = "tiflow: "
 _CAUSES_MAX, _VARIABLES_MAX, _MESSAGE_CHARS_MAX = 5, 5, 1_000
@@ -59,6 +59,8 @@ def add_note(error: BaseException) -> str:
             remedy = _for_django(running.task_spec)
         elif _lacks_global(error) and running.task_spec:
             remedy = NAME_THE_GLOBAL
+        elif type(error) is SystemExit and not error.code:
+            remedy = "sys.exit(0) has ended the function before it returned; use `return`, or catch the SystemExit"
         elif running.has_read_only_database and "attempt to write a readonly database" in str(error):
             remedy = MOVE_THE_DATABASE
         if remedy and _NOTE + remedy not in getattr(error, "__notes__", ()):

@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+import tiflow
 from tests.support.apps import commit_all, write_app
 from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
@@ -125,6 +126,14 @@ def export(database, statement): return execute(database, statement)
 CREATE = "CREATE TABLE orders (customer)"
 
 
+def test_a_script_cannot_write_to_a_database_in_the_copy_of_its_directory(cluster: Cluster, tmp_path: Path):
+    (tmp_path / "notes.txt").touch()
+    order = tiflow.task(lambda: sqlite3.connect("orders.db").close(), working_dir=tmp_path)
+
+    with tiflow.connect(cluster.master_addrs), pytest.raises(sqlite3.OperationalError, match="absolute path"):
+        order.start().result()
+
+
 @pytest.mark.parametrize("fork", ["", "fork = false"])
 def test_tasks_cannot_write_to_a_database_in_the_copy_of_their_app(cluster: Cluster, tmp_path: Path, fork: str):
     root = write_app(tmp_path / "app", DATABASES, app="rows", settings=f'inputs = ["rates #1.db"]\n{fork}')
@@ -139,7 +148,7 @@ def test_tasks_cannot_write_to_a_database_in_the_copy_of_their_app(cluster: Clus
 
     for function in ("plain", "shared", "in_step"):
         for missing in ("shop.db", "file:shop.db?mode=rwc"):
-            with pytest.raises(sqlite3.OperationalError, match=r"shop.db was not deployed: .* absolute path"):
+            with pytest.raises(sqlite3.OperationalError, match=r"shop.db was not deployed or sent: .* absolute path"):
                 run(function, missing)
         for deployed in ("rates #1.db", "file:rates%20%231.db?mode=rw"):
             assert run(function, deployed, "SELECT * FROM rates") == [[19]]

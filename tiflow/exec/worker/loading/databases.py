@@ -1,4 +1,4 @@
-"""Keeps the tasks of an app from writing to SQLite files in the app's copy, where their rows would be lost.
+"""Keeps tasks from writing to SQLite files in the copy of their directory, where their rows would be lost.
 
 An audit hook could not make a connection read-only, and would slow down every call of `id`. So `connect` is replaced.
 """
@@ -18,7 +18,7 @@ def guard() -> None:
 
 
 def connect(database: Any, *args: Any, **kwargs: Any) -> Any:
-    """Like `sqlite3.connect`. In the app's copy, it opens a database read-only, and refuses to create one."""
+    """Like `sqlite3.connect`. In that copy, it opens a database read-only, and refuses to create one."""
     path, query, spec = os.fsdecode(database), "", running.own_task_spec()
     if path.startswith("file:"):
         path, query = unquote(urlsplit(path).path), urlsplit(path).query
@@ -27,7 +27,9 @@ def connect(database: Any, *args: Any, **kwargs: Any) -> Any:
         return _connect(database, *args, **kwargs)
     if not (os.path.exists(path) and os.path.getsize(path)):
         name = path.removeprefix(running.working_dir)
-        raise sqlite3.OperationalError(f"the database {name} was not deployed: {error_hints.MOVE_THE_DATABASE}")
+        raise sqlite3.OperationalError(
+            f"the database {name} was not deployed or sent: {error_hints.MOVE_THE_DATABASE}"
+        )
     running.has_read_only_database = True
     # SQLite ignores empty parameters, and takes the last mode
     return _connect(f"file:{quote(os.fsencode(path))}?{query}&mode=ro", *args, **kwargs | {"uri": True})

@@ -26,7 +26,7 @@ from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
 from tiflow.spec.deployed.apps import DESCRIBE_APP, TRY_VERSION
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import NO_APP, READ_ONLY_DATABASES, Blob, Python, TaskSpec
+from tiflow.spec.model import READ_ONLY_DATABASES, Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.loading.calls import Arguments, Calls
@@ -118,9 +118,9 @@ class Functions:
         )
         self.modules.use(_code_of(batch)[1])
         self._checked_for = batch.job_uid, work.runs_as
-        if has_copy and batch.spec.app != NO_APP and work.rules >= READ_ONLY_DATABASES:
+        if has_copy and work.rules >= READ_ONLY_DATABASES:
             with suppress(ImportError):  # some builds of Python lack sqlite3
-                from tiflow.exec.worker.loading import databases  # imported late: only apps need it
+                from tiflow.exec.worker.loading import databases  # imported late: only code with a copy needs it
 
                 databases.guard()
         if batch.spec.setup:
