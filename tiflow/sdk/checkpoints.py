@@ -56,7 +56,7 @@ def author_of(attempt: AttemptRecord) -> Author:
             "this thread belongs to none of the calls that share its process (calls_per_worker), so it cannot use "
             "checkpoints; start it with asyncio.to_thread or contextvars.copy_context().run"
         )
-    attempt = AttemptRecord._make(attempt)  # tiflow's own use of the key is no effect
+    key = AttemptRecord._make(attempt).key  # tiflow's own use of the key is no effect
     return Author(
-        attempt.job_id, attempt.attempt, attempt.key, attempt.fence, attempt.step, attempt.task_index, attempt.digest
+        attempt.job_id, attempt.attempt, key, attempt.fence, attempt.step, attempt.task_index, attempt.digest
     )

@@ -264,6 +264,7 @@ def test_a_result_that_cannot_be_decoded_fails_its_task(attacked: Cluster):
 def test_a_master_starts_although_its_log_has_a_result_that_cannot_be_decoded():
     cluster = Cluster(masters=1, executors=0)
     unchecked = "task_events._success = lambda event, count: task_events.Outcome(values=(event.results,))"
+    unchecked += "; task_events._await_copies = lambda *_: None"  # it relies on that check
     cluster.patch("m1", f"from tiflow.master.executors import task_events; {unchecked}")
     with cluster:
         with Rogue(cluster) as rogue:
