@@ -105,7 +105,6 @@ def _move(source: str, target: str, entries_max: int) -> None:
             os.lstat(target)
             return
     else:
-        os.makedirs(os.path.dirname(target), exist_ok=True)
         if status.st_uid == os.geteuid() and not task_user.is_set_up():
             _replace(source, target)
             return
@@ -118,6 +117,9 @@ def _move(source: str, target: str, entries_max: int) -> None:
 
 def _replace(source: str, target: str) -> None:
     try:
+        os.rename(source, target)
+    except FileNotFoundError:  # only the first result of a job pays for its directory
+        os.makedirs(os.path.dirname(target), exist_ok=True)
         os.rename(source, target)
     except OSError as error:
         if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EISDIR, errno.ENOTDIR):

@@ -8,9 +8,11 @@ from typing import IO
 from tiflow.errors import NoSpace, NotFound, Unavailable
 from tiflow.exec.data import layout
 from tiflow.exec.data.results import is_out_of_room
-from tiflow.exec.linux.trees import open_regular
 from tiflow.spec.data.blobs import PART_BYTES
 from tiflow.spec.model import Blob
+
+#: A task may have left a link or a pipe. Whatever else is there fails the check of its hash.
+_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 
 
 def write_pack(pack: IO[bytes], data_dir: str, job_uid: int, results: Iterable[tuple[int, int, Blob]]) -> Blob:
@@ -24,7 +26,7 @@ def write_pack(pack: IO[bytes], data_dir: str, job_uid: int, results: Iterable[t
     try:
         for index, attempt, blob in results:
             own, left_bytes = sha256(), blob.size_bytes
-            fd = open_regular(layout.result_path(data_dir, job_uid, index, attempt), os.O_RDONLY | os.O_NOFOLLOW)
+            fd = os.open(layout.result_path(data_dir, job_uid, index, attempt), _FLAGS)
             try:
                 while left_bytes and (data := os.read(fd, min(left_bytes, PART_BYTES))):
                     own.update(data)
