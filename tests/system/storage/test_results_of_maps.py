@@ -116,7 +116,7 @@ def test_a_map_waits_for_a_silent_executor_and_repeats_its_scattered_results(new
     cluster.client().admin.drain("e2")
     start_command(cluster.client(), ["sleep", "600"])
     job = start(cluster, sizes, tmp_path / "gate")
-    eventually(lambda: "being copied" in "".join(job.info().waiting))
+    eventually(lambda: "must reach a second machine" in cluster.cli("job", "get", job.id).stdout)
 
     cluster.kill_host("e1")
     cluster.client().admin.undrain("e2")

@@ -178,12 +178,12 @@ class JobService:
         leader = self._context.reading_leader
         if leader is not None:
             preparing = tuple(preparations(leader.sessions.values(), job.uid))
+            progress = state.maps.get(job.uid)
+            if progress is not None and progress.awaits_copies and not progress.unfinished:
+                preparing += ("its results must reach a second machine, or their executor's lease must end",)
             silence = explain_silence(leader.term.state, leader.leases.table, job, asyncio.get_running_loop().time())
             found = (*silence, *explanations(leader, job))
             waiting = (*preparing, *(explanation.summary for explanation in found))
-            progress = state.maps.get(job.uid)
-            if progress is not None and progress.awaits_copies and not progress.unfinished:
-                waiting += ("its results are being copied to another machine",)
             info = replace(info, preparing=preparing, explanations=found, waiting=waiting)
         if leader is not None and info.running:
             info = replace(info, usage=await usage.of_job(state, leader.sessions, job))
