@@ -126,6 +126,26 @@ def test_a_map_waits_for_a_silent_executor_and_repeats_its_scattered_results(new
     assert not job.info().warnings
 
 
+REMOVES_FIRST_PACK = """
+from tiflow.store.holder import Holder
+
+async def removed_once(self, file, key, add_file=Holder.add_file):
+    Holder.add_file = add_file
+
+Holder.add_file = removed_once
+"""
+
+
+def test_a_pack_that_has_vanished_is_made_again(new_cluster: NewCluster):
+    """Otherwise the leader would wait for a copy without a source, here for an hour."""
+    patient = "from tiflow.master.blobs import result_copies; result_copies.CALL_S = 3_600"
+    patches = {"m1": patient, "e1": REMOVES_FIRST_PACK, "e2": REMOVES_FIRST_PACK}
+    job = start(new_cluster(masters=1, executors=2, patches=patches), [1_000, 1_001])
+
+    assert job.wait(LONG_S).state == "succeeded"
+    assert all(row.has_copy for row in task_ends(job))
+
+
 def test_a_map_without_room_for_copies_succeeds_and_says_so(new_cluster: NewCluster):
     cluster = new_cluster(masters=1, executors=2, master_config={"data": {"quota": "1MiB", "lease": "2s"}})
     first = start(cluster, [300_000, 300_001])

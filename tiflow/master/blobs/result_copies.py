@@ -258,6 +258,9 @@ class ResultCopier:
             except NotFound as error:
                 raise Unavailable(str(error)) from None
             await replicator.transfers.wait([key], PAUSE_S)
+            if not replicator.catalog.holders(project, pack):
+                # An order to remove an equal pack of a deleted job may have been on its way.
+                raise Unavailable("the pack is no longer on its executor, so it is made again")
         raise Unavailable("no second machine has received them in time")
 
 
