@@ -215,11 +215,13 @@ class ResultCopier:
             if executor not in self._term.sessions or self._replicator.is_down(executor):
                 backlog.failing_since_s = 0.0
                 raise  # it comes back, or its lease ends and its tasks run again
+            # A first failure is always tried again, because it can arrive just before the end of the session.
+            may_retry = not backlog.failing_since_s or monotonic() < backlog.failing_since_s + FAILING_S_MAX
             backlog.failing_since_s = backlog.failing_since_s or monotonic()
             if isinstance(error, NotFound) and job.reruns < RERUNS_MAX:
                 await self._repeat(call, rows)
                 job.reruns += 1
-            elif not isinstance(error, NoSpace | NotFound) and monotonic() < backlog.failing_since_s + FAILING_S_MAX:
+            elif not isinstance(error, NoSpace | NotFound) and may_retry:
                 raise
             else:
                 log.warning("results_not_copied", throttle="no_copies", job=call.request.id, reason=str(error))
