@@ -24,7 +24,8 @@ class Tracing(tiflow.Middleware):
     """Records a span for sending each call, and a span for each attempt of a task or a step.
 
     The spans follow OpenTelemetry's semantic conventions for messaging, in which a function is a destination. The
-    steps of a workflow and of its children belong to the span that has started the workflow.
+    steps of a workflow and of its children belong to the span that has started the workflow. A batch
+    has a span of its own, with links to the spans that have sent its calls.
 
     Args:
         tracer_provider: By default, the global provider.
@@ -47,10 +48,15 @@ class Tracing(tiflow.Middleware):
         attributes |= {"messaging.message.id": current.job_id, "tiflow.attempt": current.attempt}
         if current.step:
             attributes["tiflow.step"] = current.step
+        callers = (trace.get_current_span(propagate.extract(one)).get_span_context() for one in attempt.batch)
+        links = [trace.Link(caller) for caller in callers if caller.is_valid]
+        if attempt.batch:  # it belongs to no single trace
+            attributes = _attributes(attempt.name, "process", "process")
+            attributes["messaging.batch.message_count"] = len(attempt.batch)
         token = context.attach(propagate.extract(attempt.headers))  # this includes the caller's baggage
         try:
             with self._tracer.start_as_current_span(
-                f"process {attempt.name}", kind=trace.SpanKind.CONSUMER, attributes=attributes
+                f"process {attempt.name}", kind=trace.SpanKind.CONSUMER, attributes=attributes, links=links
             ) as span:
                 yield from _noting_errors(span)
         finally:

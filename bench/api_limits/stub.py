@@ -17,6 +17,7 @@ class Stub:
         self.accepted: list[tuple[float, int]] = []  #: the time and the tokens of each request
         self.refused_s: list[float] = []  #: the requests that have arrived during the outage
         self.excess = 0  #: the requests that have exceeded a limit
+        self.workers: set[int] = set()  #: the processes that have sent requests
         self._window_s = window_s
         self._outage_after = outage_after
         self._recent: deque[tuple[float, int]] = deque()
@@ -24,7 +25,8 @@ class Stub:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         request = await reader.readuntil(b"\r\n\r\n")
-        _, customer, tokens = request.split()[1].decode().split("/")
+        _, customer, tokens, pid = request.split()[1].decode().split("/")
+        self.workers.add(int(pid))
         wait_s = self._admit(customer, int(tokens))
         if wait_s:
             writer.write(b"HTTP/1.0 429 Too Many Requests\r\nRetry-After: %d\r\n\r\n" % wait_s)

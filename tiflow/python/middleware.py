@@ -8,7 +8,8 @@ import inspect
 import logging
 import os
 import traceback
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -42,6 +43,8 @@ FLUSH_S_MAX = 2.0  #: as long as Sentry itself waits when a process exits
 #: usually reset them by then, but the log record needs values such as a request id.
 _CONTEXT = "_tiflow_context"
 _REPORTED = "_tiflow_reported"  #: see `skip_report`
+_FINAL = "_tiflow_final"  #: see `forbid_retry`
+CORRELATION_HEADERS = frozenset({"traceparent", "tracestate", "sentry-trace", "request-id", "x-request-id"})
 
 
 @dataclass
@@ -81,6 +84,8 @@ class IncomingCall:
         kwargs: Its keyword arguments.
         headers: The headers that its caller has set. A step has the headers of its workflow.
         result: What the task has returned. It is None until then.
+        batch: The headers of each call, if this is a whole batch; see `Middleware.correlation_headers`. Then `args`
+            has the list of items, and `headers` lacks the correlation headers. Otherwise it is empty.
     """
 
     name: str
@@ -88,6 +93,7 @@ class IncomingCall:
     kwargs: Mapping[str, Any]
     headers: Mapping[str, str]
     result: Any = None
+    batch: Sequence[Mapping[str, str]] = ()
 
 
 class Middleware:
@@ -109,6 +115,12 @@ class Middleware:
                 finally:
                     session.remove()
     """
+
+    #: The names of headers that only identify a call. Calls of a function with `batch_size` share a batch only if all
+    #: their other headers are equal. `traceparent`, `tracestate`, `sentry-trace`, `request-id`, `x-request-id` and
+    #: Sentry's `baggage` always count as such headers. If a call of a batch has one, middleware surrounds the whole
+    #: batch once more, without these headers, and the function sees the context variables of that run.
+    correlation_headers: Collection[str] = ()
 
     def before_call(self, call: OutgoingCall) -> None:
         """Prepare a call in the process that makes it. An exception reaches the caller, and nothing is sent.
@@ -157,6 +169,8 @@ def use(middleware: Middleware) -> Callable[[], None]:
     """
     if not isinstance(middleware, Middleware):
         raise TypeError(f"tiflow.use needs an instance of tiflow.Middleware, got {middleware!r:.80}")
+    if isinstance(middleware.correlation_headers, str):
+        raise TypeError(f"correlation_headers: must be a list, as in [{middleware.correlation_headers!r}]")
     installed.append(middleware)
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         if frame.f_code is running.run.__code__:  # `setup` or a task is making this call
@@ -242,11 +256,29 @@ def own_headers() -> dict[str, str]:
     return headers
 
 
-def surrounded(function: Callable[..., Any], *, is_async: bool = False) -> Callable[..., Any]:
-    """Return a callable for `running.run` that makes a call within all middleware."""
+def shared_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers that all calls of a batch have in common."""
+    own = CORRELATION_HEADERS.union(name.lower() for one in installed for name in one.correlation_headers)
+    shared = {name: value for name, value in headers.items() if name.lower() not in own}
+    for name in [name for name in shared if name.lower() == "baggage"]:
+        entries = map(str.strip, shared.pop(name).split(","))
+        if kept := ",".join(sorted(entry for entry in entries if not entry.startswith("sentry-"))):
+            shared[name] = kept
+    return shared
+
+
+def surrounded(
+    function: Callable[..., Any], *, is_async: bool = False, batch: Sequence[Mapping[str, str]] = ()
+) -> Callable[..., Any]:
+    """Return a callable for `running.run` that makes a call within all middleware. `batch`: see `IncomingCall`."""
     if is_async or _is_async_def(function):
-        return functools.partial(_call_async, function)
-    return functools.partial(_call, function)
+        return functools.partial(_call_async, function, batch)
+    return functools.partial(_call, function, batch)
+
+
+def _headers_of(batch: Sequence[Mapping[str, str]]) -> Mapping[str, str]:
+    # Middleware that requires a request id has already found it in each call of the batch.
+    return defaultdict(str, shared_headers(batch[0])) if batch else own_headers()
 
 
 def _is_async_def(function: object) -> bool:
@@ -278,8 +310,8 @@ class _Failure:
             raise raised
 
 
-def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    call = IncomingCall(name_of(function), args, kwargs, own_headers())
+def _call(function: Callable[..., Any], batch: Sequence[Mapping[str, str]], /, *args: Any, **kwargs: Any) -> Any:
+    call = IncomingCall(name_of(function), args, kwargs, _headers_of(batch), batch=batch)
     with _Failure() as failure, ExitStack() as stack:
         for middleware in installed:
             stack.enter_context(middleware.around(call))
@@ -291,8 +323,10 @@ def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return result
 
 
-async def _call_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    call = IncomingCall(name_of(function), args, kwargs, own_headers())
+async def _call_async(
+    function: Callable[..., Any], batch: Sequence[Mapping[str, str]], /, *args: Any, **kwargs: Any
+) -> Any:
+    call = IncomingCall(name_of(function), args, kwargs, _headers_of(batch), batch=batch)
     with _Failure() as failure:
         async with AsyncExitStack() as stack:
             for middleware in installed:
@@ -322,9 +356,16 @@ def judge_failure(name: str, function: object, error: BaseException, retry: Retr
         error.add_note(note)
     tasks = (layer for layer in layers(function) if isinstance(layer, Function))
     retry_functions = next((task._retry_functions for task in tasks), ())
-    will_retry = retry is not None and is_retried(error, retry, retry_functions)
+    is_final = vars(error).pop(_FINAL, False)
+    will_retry = retry is not None and not is_final and is_retried(error, retry, retry_functions)
     log_failure(name, error, will_retry=will_retry)
     return will_retry
+
+
+def forbid_retry(error: Exception) -> Exception:
+    """Return an exception, marked so that its own call fails with it for good."""
+    vars(error)[_FINAL] = True
+    return error
 
 
 def skip_report(error: BaseException) -> None:

@@ -6,16 +6,18 @@ joins its calls into batches. Everywhere else, each call is a batch of one.
 
 import functools
 import inspect
+import re
 from collections.abc import Callable, Mapping, Sequence, Sized
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, get_args, get_origin
+from typing import Any, TypeAlias, get_args, get_origin
 
 from tiflow.base.annotations import signature_of
 from tiflow.base.arguments import check_type
 from tiflow.base.context_variables import SetTo
 from tiflow.base.durations import duration_ms
 from tiflow.errors import InvalidArgument
+from tiflow.python import middleware
 from tiflow.python.runner import Function, is_async, layers, name_of
 from tiflow.python.running import running_batch
 from tiflow.spec.limit_option import parse_limits
@@ -26,6 +28,9 @@ from tiflow.spec.rules import Between
 BATCH_SIZE_MAX = CALLS_PER_WORKER_MAX // 2
 WAIT = "100ms"  #: the default of `batch_wait`
 WAIT_MS_MAX = 3_600_000
+_ALLOWS_NONE = re.compile(r"^(\w+\.)?(Any$|object$|Optional\[|Union\[.*None(Type)?\]$)|(^|\|) *None *(\||$)")
+
+Headers: TypeAlias = Sequence[Mapping[str, str]]
 
 #: the options that a batched function cannot have, each with the reason
 CONFLICTS = {
@@ -122,28 +127,50 @@ class Batched:
 
         return call()
 
-    def run(self, items: list[Any], calls: Sequence[tuple[int, int]] = ()) -> list[Any]:
-        """Call a plain function, and return one outcome for each item. `calls`: see `running_batch`."""
+    def run(self, items: list[Any], calls: Sequence[tuple[int, int]] = (), headers: Headers = ()) -> list[Any]:
+        """Call a plain function, and return one outcome for each item.
+
+        Args:
+            calls: See `running_batch`.
+            headers: The headers of each call, if middleware must surround the batch.
+        """
         count = len(items)  # the function may change the list
         with SetTo(running_batch, calls):
-            return self._checked(self.__wrapped__(items), count)
+            return self._checked(self._function(headers)(items), count)
 
-    async def run_async(self, items: list[Any], calls: Sequence[tuple[int, int]] = ()) -> list[Any]:
+    async def run_async(
+        self, items: list[Any], calls: Sequence[tuple[int, int]] = (), headers: Headers = ()
+    ) -> list[Any]:
         """Like `run`, for an async function."""
         count = len(items)
         with SetTo(running_batch, calls):
-            return self._checked(await self.__wrapped__(items), count)
+            return self._checked(await self._function(headers)(items), count)
+
+    def _function(self, headers: Headers) -> Callable[..., Any]:
+        if headers and middleware.installed:
+            return middleware.surrounded(self.__wrapped__, is_async=self.is_async, batch=headers)
+        return self.__wrapped__
 
     def _checked(self, results: Any, count: int) -> list[Any]:
+        if results is None and self._may_return_none():
+            return [None] * count
         remedy = "return a list with one result for each item, in the same order"
-        if not isinstance(results, Sized) or isinstance(results, str | bytes | Mapping | set | frozenset):
-            raise TypeError(f"{name_of(self)} has returned a value of type {type(results).__name__}; {remedy}")
-        if hasattr(results, "columns"):  # a table has the length of its rows, but yields its columns
-            raise TypeError(f"{name_of(self)} has returned a table; {remedy}")
+        is_table = hasattr(results, "columns")  # it has the length of its rows, but yields its columns
+        if is_table or not isinstance(results, Sized) or isinstance(results, str | bytes | Mapping | set | frozenset):
+            kind = "a table" if is_table else f"a value of type {type(results).__name__}"
+            # The function has done its work, so a retry would only repeat its effects.
+            text = f"{name_of(self)} has returned {kind}; {remedy}"
+            return [middleware.forbid_retry(TypeError(text)) for _ in range(count)]
         outcomes = list(results)  # type: ignore[call-overload]
         if len(outcomes) != count:
             raise ValueError(f"{name_of(self)} has returned {len(outcomes)} results for {count} items; {remedy}")
         return outcomes  # type: ignore[no-any-return]
+
+    def _may_return_none(self) -> bool:
+        """Whether the return annotation allows None. It is read as text, because its types may not be imported."""
+        hint = signature_of(self.__wrapped__).return_annotation
+        text = hint if isinstance(hint, str) else getattr(hint, "__forward_arg__", inspect.formatannotation(hint))
+        return hint is inspect.Signature.empty or bool(_ALLOWS_NONE.search(text))
 
 
 def result_of(outcome: object) -> Any:

@@ -11,7 +11,7 @@ from tiflow.base.context_variables import SetTo
 from tiflow.base.task_variables import task_variables
 from tiflow.errors import FailedPrecondition
 from tiflow.python import running
-from tiflow.python.middleware import own_headers
+from tiflow.python.middleware import own_headers, shared_headers
 from tiflow.python.running import AttemptRecord, running_batch
 from tiflow.python.scheduled import scheduled_at
 from tiflow.spec.idempotency_keys import derive_key
@@ -88,7 +88,8 @@ class CurrentAttempt(AttemptRecord):
 
 
 class BatchAttempt(CurrentAttempt):
-    """What `current` returns while a function with `batch_size` runs. Its fields describe the batch's first call."""
+    """What `current` returns while a function with `batch_size` runs. Its fields describe the batch's first call,
+    apart from the headers that only identify that call."""
 
     calls: Sequence[tuple[int, int]]  #: see `running_batch`
 
@@ -161,7 +162,8 @@ def current() -> CurrentAttempt:
 def _current_batch(calls: Sequence[tuple[int, int]]) -> BatchAttempt:
     context = copy_context()
     context.run(running_batch.set, None)
-    attempt = BatchAttempt._make(context.run(current))
+    first = context.run(current)
+    attempt = BatchAttempt._make(first._replace(headers=shared_headers(first.headers)))
     attempt.calls = calls
     return attempt
 
@@ -173,7 +175,7 @@ def stop_reason() -> str | None:
     env = task_variables()
     if running.current() is None and "TIFLOW_JOB_KEY" in env:
         return running.stop_reason_of((int(env["TIFLOW_FENCE"]), int(env["TIFLOW_INDEX"])))
-    attempt = current()
+    attempt = running.current() or current()
     return running.stop_reason_of((attempt.fence, attempt.task_index))
 
 

@@ -248,6 +248,12 @@ class _Decorator(Protocol):
 class _BatchDecorator(Protocol):
     @overload
     def __call__(
+        self, function: Callable[[list[Item]], Coroutine[Any, Any, None]], /
+    ) -> Task[[Item], Coroutine[Any, Any, None]]: ...
+    @overload
+    def __call__(self, function: Callable[[list[Item]], None], /) -> Task[[Item], None]: ...
+    @overload
+    def __call__(
         self, function: Callable[[list[Item]], Coroutine[Any, Any, Iterable[R | Exception]]], /
     ) -> Task[[Item], Coroutine[Any, Any, R]]: ...
     @overload

@@ -1,5 +1,6 @@
 """A blocking client of the stub. It has no retries, so any failure shows."""
 
+import os
 from http.client import HTTPConnection
 
 import tiflow
@@ -12,7 +13,7 @@ customers = tiflow.Limit("customers", concurrency=50, key="customer")
 def summarize(customer, tokens, port):
     connection = HTTPConnection("127.0.0.1", port)
     try:
-        connection.request("GET", f"/{customer}/{tokens}")
+        connection.request("GET", f"/{customer}/{tokens}/{os.getpid()}")
         reply = connection.getresponse()
     finally:
         connection.close()

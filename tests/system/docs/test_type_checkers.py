@@ -43,7 +43,11 @@ async def async_flow(number: int) -> str:
 {prefix}def parse(texts: list[str]) -> list[int | Exception]:
     return [ValueError(text) for text in texts]
 
+@tiflow.task(batch_size=10)
+{prefix}def insert(rows: list[int]) -> None: ...
+
 async def main() -> None:
+    assert_type(insert.start(1), Job[None])
     assert_type(embed.start("one"), Job[list[float]])
     assert_type(embed.options(priority=1).map(["one"]), list[Future[list[float]]])
     assert_type({wait}parse("1"), int)

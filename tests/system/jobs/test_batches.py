@@ -155,7 +155,7 @@ async def test_the_exception_of_a_batch_does_not_collect_the_frames_of_all_its_c
     collector = Collector(asyncio.get_running_loop(), Mock())
 
     async def frames_of_call(id: int) -> list[str]:
-        collector.expect(Mock(id=id, key=(id, 0), stopped=False, batch_size=0), function)
+        collector.expect(Mock(id=id, key=(id, 0), stopped=False, rate_waste=0), function, 4)
         with pytest.raises(LookupError) as raised:
             await function(id)
         return [frame.name for frame in traceback.extract_tb(raised.value.__traceback__)]

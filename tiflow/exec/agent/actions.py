@@ -92,6 +92,9 @@ class Assignment(Struct, frozen=True):
     is_medium: bool = False  #: whether the tasks of its allocation are expected to last; see `backlog`
     refusal: str = ""  #: why its preparation must fail, as far as that was known on its arrival
     origins: tuple[int, ...] = ()  #: the fences of the attempts with `at_most_once` that have started the tasks
+    is_retried: bool = False  #: whether a user has retried the tasks after they had failed; only set with `worker`
+    #: how many of their rates' windows the calls waste per second in which they wait for a batch; likewise
+    rate_waste: float = 0.0
 
     @property
     def deployed_code(self) -> DeployedCode | None:
@@ -198,6 +201,13 @@ class Cancel(Struct, frozen=True):
     reason: str  #: one of `STOP_REASONS`
 
 
+class Recall(Struct, frozen=True):
+    """Take one call back from a shared process. The process refuses the call, unless its function has begun."""
+
+    slot: int
+    call: int  #: see `call_id`
+
+
 class Kill(Struct, frozen=True):
     """Kill the process in the slot (SIGKILL)."""
 
@@ -220,7 +230,7 @@ def is_only_here(result: Result | None) -> TypeGuard[KeptResult]:
     return isinstance(result, KeptResult) and not result.url
 
 
-Action: TypeAlias = Run | Skip | Resume | Terminate | Cancel | Kill | KillAll | Replicate
+Action: TypeAlias = Run | Skip | Resume | Terminate | Cancel | Recall | Kill | KillAll | Replicate
 #: The type of `AgentRunner.perform`, which performs actions in order. Code that sends an event to the agent passes
 #: the returned actions to this function.
 Perform: TypeAlias = Callable[[Iterable[Action]], None]

@@ -13,6 +13,9 @@ The agent cannot tell which call has crashed a process. So its calls are release
 from then on, where any further failure is its own. A timeout always counts, even if another call has blocked the
 event loop: the call may have done its work, so only its retry policy may repeat it.
 
+A call counts as started only once the worker says that its function has begun. A busy process may be seconds late,
+and a rate that counted from the hand-over would be exceeded.
+
 With `batch_size`, the worker says which calls run. Only those are suspects after a crash, and only the last stop
 among them begins their grace period. See `batch_size_after`, and decisions/batches.md.
 """
@@ -23,7 +26,7 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from tiflow.exec.agent.actions import Action, Assignment, Cancel, Kill, Run, call_id
+from tiflow.exec.agent.actions import Action, Assignment, Cancel, Kill, Recall, Run, call_id
 from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.deadlines import Deadlines
 from tiflow.exec.agent.lease_expiry import outcome_of_stop
@@ -61,7 +64,8 @@ class SentCall(Struct):
     is_transferring: bool = False  #: see `Stage.TRANSFERRING`
     is_collected: bool = False  #: whether it waits to be part of a batch, and so has no time limits
     batch_size: int = 0  #: see `Lease.batch_sizes`; 0 if no crash has limited its batches
-    is_reported: bool = False  #: whether the leader was told that it has started
+    has_begun: bool = False  #: whether the worker has said that its function has begun
+    check_at: float = math.inf  #: when to report it as started, or else to see whether its process is still loading
     reason: str = ""  #: why it is being stopped: timeout, lost, or the `ending` of its lease; "" if it is not
     may_finish: bool = False  #: whether all its stops were CLEARING_STOPS, so that its own outcome may still count
     kill_at: float = math.inf
@@ -73,9 +77,7 @@ class SentCall(Struct):
     def due_at(self) -> float:
         if self.reason and not self.may_finish:
             return self.kill_at
-        if self.is_reported or self.reason:
-            return min(self.timeout_at, self.silent_at, self.kill_at)
-        return min(self.timeout_at, self.silent_at, self.since + STARTED_AFTER_S)
+        return min(self.timeout_at, self.silent_at, self.kill_at, self.check_at)
 
     def start_clocks(self, at: float) -> None:
         """Let `timeout` and `heartbeat` count from this time."""
@@ -138,6 +140,7 @@ class SharedProcess:
             call = self.calls[id] = of_lease[id] = SentCall(id, run.assignment, index, now, now)
             if run.batch_sizes:
                 call.batch_size = run.batch_sizes.get(index, 0)
+            call.check_at = now + STARTED_AFTER_S
             call.start_clocks(now)
             self._schedule(call)
         self._calls_total += run.stop - run.start
@@ -162,6 +165,20 @@ class SharedProcess:
         due_at = call.due_at
         self._deadlines.set(call.id, due_at)
         self.tick_at = min(self.tick_at, due_at)
+
+    def begin(self, id: int, now: float) -> None:
+        """Record that the function of a call has begun. A rate frees its place only a window after the report."""
+        call = self.calls.get(id)
+        if call is None or call.has_begun:
+            return
+        call.has_begun = True
+        if call.assignment.spec.limits or call.check_at == math.inf:
+            call.check_at = now if call.assignment.spec.limits else now + STARTED_AFTER_S
+            self._schedule(call)
+
+    def recall(self, calls: Iterable[SentCall]) -> list[Action]:
+        """Ask for the calls that may not have begun. Only the worker can tell."""
+        return [Recall(self.slot, call.id) for call in calls if not (call.has_begun or call.reason)]
 
     def collect(self, id: int) -> None:
         """Stop the clocks of a call that waits to be part of a batch."""
@@ -288,10 +305,11 @@ class SharedProcess:
         if self._is_killed or self._must_kill(now):
             self.tick_at = math.inf
             return self._kill()
-        for fence, start, stop in _ranges(call for call in due if not call.is_reported):
+        for fence, start, stop in _ranges(call for call in due if call.has_begun and call.check_at <= now):
             report_queue.started(fence, start, stop)
         for call in due:
-            call.is_reported = True
+            if call.check_at <= now:
+                call.check_at = math.inf
             if call.is_transferring and not call.is_stalled:
                 call.start_clocks(now)
         self._note_beats([call for call in due if call.silent_at <= now], read_beats, contact.missed_at(now))
@@ -331,7 +349,7 @@ class SharedProcess:
         """Restart the time limits of calls whose process is still loading, for at most LOAD_S_MAX."""
         for call in self.calls.values():
             if not call.reason and now < call.sent_at + LOAD_S_MAX:
-                call.since = now
+                call.since, call.check_at = now, now + STARTED_AFTER_S
                 call.start_clocks(now)
                 self._schedule(call)
 

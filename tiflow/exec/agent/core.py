@@ -156,10 +156,13 @@ class Agent:
         actions += self._termination.cancel_tasks(fence, indexes, why, now)
         return actions + self._fill(now)
 
-    def release_outdated(self, fences: Iterable[int], now: float) -> list[Action]:
+    def release_outdated(self, fences: Sequence[int], now: float) -> list[Action]:
         """Release the tasks that have not started, so that they run the new version of their app."""
         actions = self._check_lease(now)
         actions += [Skip(batch.slot, batch.number) for batch in self._backlog.release_outdated(fences)]
+        for lease in filter(None, map(self.leases.by_fence.get, fences)):
+            for process in self.slots.processes_of(lease):
+                actions += process.recall(process.calls_of(lease.fence))
         return actions + self._fill(now)
 
     def forget(self, fences: Sequence[int], now: float) -> list[Action]:
@@ -301,15 +304,21 @@ class Agent:
         if process is not None:
             process.has_threads = True
 
+    def mark_begun(self, slot: int, call: int, now: float) -> None:
+        """Record that the function of a call in a shared process has begun."""
+        process = self.slots.edit_process(slot)
+        if process is not None:
+            process.begin(call, now)
+
     def mark_collected(self, slot: int, call: int) -> None:
         """Record that a call in a shared process waits to be part of a batch, and so cannot time out."""
-        process = self.slots.shared.get(slot)
+        process = self.slots.edit_process(slot)
         if process is not None:
             process.collect(call)
 
     def begin_batch(self, slot: int, calls: Iterable[int], now: float) -> None:
         """Record that the function of a shared process has begun for these collected calls."""
-        process = self.slots.shared.get(slot)
+        process = self.slots.edit_process(slot)
         if process is not None:
             process.begin_batch(calls, now)
 

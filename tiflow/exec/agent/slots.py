@@ -108,6 +108,11 @@ class Slots:
         self.changed.add(slot)
         return self.find(slot, number)
 
+    def edit_process(self, slot: int) -> SharedProcess | None:
+        """Like `edit`, for a shared process."""
+        self.changed.add(slot)
+        return self.shared.get(slot)
+
     def set_blocked(self, tasks: Iterable[tuple[int, int]]) -> set[int]:
         """Set which tasks are waiting for other jobs. Return the slots whose state may have changed."""
         fences = set(self._blocked)

@@ -113,6 +113,8 @@ def assignment(
         headers=message.headers,
         origins=tuple(message.origins),
         expires_in_s=message.expires_in_ms / 1_000,
+        is_retried=message.is_retried,
+        rate_waste=message.rate_waste,
     )
 
 

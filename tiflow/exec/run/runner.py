@@ -13,6 +13,7 @@ from tiflow.exec.agent.actions import (
     Cancel,
     Kill,
     KillAll,
+    Recall,
     Replicate,
     Resume,
     Run,
@@ -119,7 +120,7 @@ class AgentRunner:
         started = set()
         while waiting:
             match waiting.popleft():
-                case Skip(slot) | Terminate(slot) | Cancel(slot) | Kill(slot) if slot in gate.held:
+                case Skip(slot) | Terminate(slot) | Cancel(slot) | Recall(slot) | Kill(slot) if slot in gate.held:
                     waiting += gate.give_back(slot)
                 case Run() as run:
                     driver = drivers.choose(run)
@@ -137,6 +138,8 @@ class AgentRunner:
                     drivers.in_slot(slot).terminate(slot, reason)
                 case Cancel(slot, call, reason):
                     drivers.shared.cancel(slot, call, reason)
+                case Recall(slot, call):
+                    drivers.shared.recall(slot, call)
                 case Kill(slot):
                     drivers.in_slot(slot).signal(slot, signal.SIGKILL)
                 case KillAll():

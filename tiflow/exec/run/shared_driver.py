@@ -82,6 +82,10 @@ class SharedDriver(Driver[WorkerProcess]):
         if slot in self._channels:
             self._channels[slot].send(protocol.StopCall(call, stop_reason_for_task(reason)))
 
+    def recall(self, slot: int, call: int) -> None:
+        if slot in self._channels:
+            self._channels[slot].send(protocol.RecallCall(call))
+
     def signal(self, slot: int, signum: int) -> None:
         if slot in self.busy:
             self.busy[slot].stopping = True
@@ -201,7 +205,8 @@ class _Channel:
         own = own | {CALL_TOKEN: sandbox.token_of(run)}
         template = template_of(run.assignment, common | sandbox.variables)
         batch = tasks_of(run, {}).batch(template, is_shared=True)
-        self.send(protocol.Begin(batch, own, boot_ns(), run.batch_sizes))
+        for_batches = run.batch_sizes, run.assignment.is_retried, run.assignment.rate_waste
+        self.send(protocol.Begin(batch, own, boot_ns(), *for_batches))
 
     def runs(self) -> list[Run]:
         return list({call.run.number: call.run for call in self.calls.values()}.values())
@@ -269,6 +274,8 @@ class _Channel:
                 self._context.agent.mark_transfer(call.run.slot, message.call, is_active=message.is_active)
             case protocol.InThread():
                 self._context.agent.mark_threads(call.run.slot)
+            case protocol.Begun():
+                self._context.agent.mark_begun(call.run.slot, message.call, now())
             case protocol.Collected():
                 self._context.agent.mark_collected(call.run.slot, message.call)
             case protocol.BatchBegins():

@@ -1,26 +1,35 @@
 """Joins the calls of a shared worker process into batches (`batch_size`). See decisions/batches.md.
 
-A call waits in a line until its batch begins. One batch runs at a time, in the context of its first call, and for a
-plain function also in that call's thread. The next batch begins only once all calls of the previous one have ended,
-so the agent knows which calls can have crashed the process.
+A call waits in a line of calls with equal headers until its batch begins. One batch runs at a time, as a part of its
+first call, and for a plain function also in that call's thread. The next batch begins only once all calls of the
+previous one have ended, so the agent knows which calls can have crashed the process.
 
 Only the thread of the event loop changes the lines.
 """
 
 import asyncio
+import math
+import sys
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from types import TracebackType
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.errors import TaskStopped
 from tiflow.exec.worker.protocol import shared_calls as protocol
-from tiflow.python import running
+from tiflow.python import middleware, running
 from tiflow.sdk.batches import Batched, conflict_with, join_batch
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import TaskSpec
+from tiflow.spec.model import RetryPolicy, TaskSpec
+
+#: Waiting calls hold their places in a rate. A batch begins early once they have wasted this part of its window.
+RATE_WASTE_MAX = 0.015
+DIVIDES = (
+    "tiflow: this batch is not full, because other calls differ in the header {}; if that header only identifies a "
+    "call, add it to the correlation_headers of your middleware"
+)
 
 
 class Call(Protocol):
@@ -30,18 +39,29 @@ class Call(Protocol):
     key: tuple[int, int]  #: its fence and index
     variables: dict[str, str]  #: see `task_variables`
     stopped: bool
-    batch_size: int  #: the limit that crashes have imposed on the call; 0 if there is none
+    rate_waste: float  #: see `Assignment`
     copies_output_to: list[Any]  #: the other calls of the batch that runs in this call's context
+
+    def begin(self) -> None: ...
+
+
+class _Line(NamedTuple):
+    """What the calls of a batch have in common."""
+
+    function: Batched  #: closures and versions of a script are different functions, even in one process
+    size: int
+    headers: frozenset[tuple[str, str]]
 
 
 class _Member:
     """A call with its item, from the time at which it waits for a batch until it has ended."""
 
-    def __init__(self, call: Call, function: Batched, item: object) -> None:
+    def __init__(self, call: Call, function: Batched, size: int, item: object, outside: Context) -> None:
         self.call, self.function, self.item = call, function, item
-        self.context = copy_context()
-        self.line = function, min(call.batch_size or function.size, function.size)
-        self.due_at = 0.0  #: when its batch begins even if it is not full, on the clock of the event loop
+        self.context, self.outside = copy_context(), outside  #: within the call's middleware, and outside of it
+        self.headers = middleware.own_headers()
+        self.line = _Line(function, size, frozenset(middleware.shared_headers(self.headers).items()))
+        self.joined_at = 0.0  #: on the clock of the event loop
         self.is_stopped = False
         #: the result or the exception. The first call of a plain function receives its `_Batch` first
         self.outcome: Future[Any] = Future()
@@ -64,11 +84,16 @@ class _Batch:
         self.function = members[0].function
         self.unended = {member.call.id for member in members}
         self.task: asyncio.Task[None] | None = None  #: runs an async function
+        self.context = members[0].context
+        self._headers: list[dict[str, str]] = []  #: see `Batched.run`
+        if any(member.headers != dict(member.line.headers) for member in members):
+            # Middleware may have put the request id of the first call into that context, beside its tenant.
+            self.context, self._headers = members[0].outside, [member.headers for member in members]
 
     def run(self) -> None:
         """Run a plain function, and hand out its outcomes."""
         try:
-            self._finish(self.function.run(*self._begin()))
+            self._finish(self.context.run(self.function.run, *self._begin()))
         except BaseException as error:  # noqa: BLE001  the outcome of all calls
             self._finish([error] * len(self.members))
 
@@ -92,9 +117,9 @@ class _Batch:
                 self.members[0].call.variables[CALL_TOKEN] = member.call.variables[CALL_TOKEN]
                 return
 
-    def _begin(self) -> tuple[list[Any], list[tuple[int, int]]]:
+    def _begin(self) -> tuple[list[Any], list[tuple[int, int]], list[dict[str, str]]]:
         self.members[0].call.copies_output_to = [member.call for member in self.members[1:]]
-        return [member.item for member in self.members], [member.call.key for member in self.members]
+        return [member.item for member in self.members], [member.call.key for member in self.members], self._headers
 
     def _finish(self, outcomes: list[Any]) -> None:
         self.members[0].call.copies_output_to = []
@@ -111,20 +136,22 @@ class Collector:
     def __init__(self, loop: asyncio.AbstractEventLoop, send: Callable[[protocol.ToAgent], None]) -> None:
         self._loop, self._send = loop, send
         self._members: dict[int, _Member] = {}  #: by the id of the call
-        #: By function and size. Closures and versions of a script are different functions, even in one process.
-        self._lines: dict[tuple[Batched, int], list[_Member]] = {}
+        self._lines: dict[_Line, list[_Member]] = {}
+        self._rate_waste = 0.0  #: of all calls in the lines
+        self._named_headers: set[str] = set()  #: see `_name_dividing_headers`
         self._batch: _Batch | None = None
         self._task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
         self._timer: asyncio.TimerHandle | None = None
 
-    def expect(self, call: Call, function: Batched) -> None:
-        """Let the call that owns the current context join a batch when it reaches its function."""
+    def expect(self, call: Call, function: Batched, size: int) -> None:
+        """Let the call that owns the current context join a batch of up to `size` when it reaches its function."""
+        outside = copy_context()
 
         def join(called: Batched, item: object) -> Any:
             if called is not function:  # middleware has called another task
                 return called.call_alone(item)
             join_batch.set(None)
-            member = _Member(call, function, item)
+            member = _Member(call, function, size, item, outside)
             return self._await(member) if function.is_async else self._wait(member)
 
         join_batch.set(join)
@@ -159,7 +186,8 @@ class Collector:
             member.outcome.set_result(TaskStopped())
             return
         self._send(protocol.Collected(member.call.id))
-        member.due_at = self._loop.time() + member.function.wait_s
+        member.joined_at = self._loop.time()
+        self._rate_waste += member.call.rate_waste
         self._members[member.call.id] = member
         self._lines.setdefault(member.line, []).append(member)
         self._advance()
@@ -188,8 +216,9 @@ class Collector:
             self._batch = None
             self._advance()
 
-    def _take(self, line: tuple[Batched, int], members: list[_Member]) -> None:
+    def _take(self, line: _Line, members: list[_Member]) -> None:
         taken = set(members)
+        self._rate_waste -= sum(member.call.rate_waste for member in members)
         self._lines[line] = [member for member in self._lines[line] if member not in taken]
         if not self._lines[line]:
             del self._lines[line]
@@ -200,23 +229,60 @@ class Collector:
             self._timer.cancel()
         if self._batch is not None or not self._lines:
             return
-        lines = sorted(self._lines.items(), key=lambda line: line[1][0].due_at)
-        for line, members in lines:
-            if len(members) >= line[1] or members[0].due_at <= self._loop.time():
-                self._begin(line, members[: line[1]])
-                return
-        self._timer = self._loop.call_at(lines[0][1][0].due_at, self._advance)
+        now = self._loop.time()
+        ready = [line for line, members in self._lines.items() if len(members) >= line.size]
+        oldest = min(self._lines, key=self._due_at)
+        if self._due_at(oldest) <= now:
+            self._begin(oldest)
+        elif ready:
+            self._begin(min(ready, key=self._due_at))
+        elif len(self._members) >= 2 * oldest.function.size:  # the process gets no more calls, so no line can fill
+            self._begin(max(self._lines, key=lambda line: len(self._lines[line])))
+        else:
+            self._timer = self._loop.call_at(self._due_at(oldest), self._advance)
 
-    def _begin(self, line: tuple[Batched, int], members: list[_Member]) -> None:
+    def _due_at(self, line: _Line) -> float:
+        wait_s = line.function.wait_s
+        if wait_s * self._rate_waste > RATE_WASTE_MAX:
+            wait_s = RATE_WASTE_MAX / self._rate_waste
+        return self._lines[line][0].joined_at + wait_s
+
+    def _name_dividing_headers(self, line: _Line, first: _Member) -> None:
+        """Say once for each header that it keeps batches small."""
+        others = (other.headers for other in self._lines if other[:2] == line[:2])
+        names = {name for headers in others for name, _ in headers ^ line.headers}
+        for name in sorted(names - self._named_headers):
+            self._named_headers.add(name)
+            first.context.run(print, DIVIDES.format(name), file=sys.stderr)
+
+    def _begin(self, line: _Line) -> None:
+        members = self._lines[line][: line.size]
         self._take(line, members)
+        if 2 * len(members) < line.size:
+            self._name_dividing_headers(line, members[0])
+        for member in members:
+            member.call.begin()
         first = members[0]
         batch = self._batch = _Batch(members)
         self._send(protocol.BatchBegins(first.call.id, [member.call.id for member in members]))
         if batch.function.is_async:
-            self._task = self._loop.create_task(batch.run_async(), context=first.context)
+            self._task = self._loop.create_task(batch.run_async(), context=batch.context)
             return
         turn, first.outcome = first.outcome, Future()
         turn.set_result(batch)
+
+
+def size_of_retry(size: int, failures: int, retry: RetryPolicy) -> int:
+    """Return the largest batch that a call may join after this many failures, so that a bad item fails alone.
+
+    Each failure divides the size by the same factor, at least by two, and the last attempt runs alone. With three
+    retries, 100 becomes 22, 5 and 1."""
+    if not failures:
+        return size
+    if not retry.allows_retry(failures + 1):
+        return 1
+    factor = max(2.0, size ** (1 / (retry.attempts - 1))) if retry.attempts else 2.0
+    return math.ceil(size / factor ** min(failures, size.bit_length()))
 
 
 def check_spec(spec: TaskSpec) -> None:

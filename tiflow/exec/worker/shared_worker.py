@@ -33,7 +33,7 @@ from tiflow.errors import TaskStopped
 from tiflow.exec.agent.actions import call_id
 from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
-from tiflow.exec.worker.collector import Collector, check_spec
+from tiflow.exec.worker.collector import Collector, check_spec, size_of_retry
 from tiflow.exec.worker.loading import functions
 from tiflow.exec.worker.outcomes import end_of_leaving
 from tiflow.exec.worker.process import Worker
@@ -55,6 +55,9 @@ T = TypeVar("T")
 COLLECT_S = 2.0  #: garbage is collected once no further thread has ended for this long
 MEASURE_NS = 50_000_000  #: the usage of calls that end within this interval is measured once
 RECEIVE_BYTES = 1 << 18
+#: A call with limits counts as begun only once this process has run for this long. A process that the system stalls
+#: between a function's first line and its request would otherwise exceed the rate of an API.
+SETTLE_S = 0.01
 WAITS = "tiflow: this call waits for the work that it has left running in asyncio.to_thread"
 RUNS_AGAIN = "tiflow: the worker process has died, so this call runs again, in a batch of at most {}"
 
@@ -138,6 +141,9 @@ class SharedWorker:
         elif isinstance(message, protocol.StopCall):
             call.stop(message.reason)
             self.collector.stop(call)
+        elif isinstance(message, protocol.RecallCall):
+            if call.recall():
+                self.collector.stop(call)
         else:
             call.replies.put(message.data)
 
@@ -184,7 +190,7 @@ class SharedWorker:
         if is_last or is_due:
             self._measure_ns = boot_ns() + MEASURE_NS
             end = self.worker.meter.add_usage(end)
-        self.send(protocol.Ended(call.id, end))  # type: ignore[arg-type]
+        self.send(protocol.Refused(call.id) if call.is_recalled else protocol.Ended(call.id, end))  # type: ignore[arg-type]
         if call.batched is not None:
             self.collector.end(call)
 
@@ -221,7 +227,9 @@ class _WorkerCall(running.IdleHost):
         self._is_plain = False  #: whether the user's function runs in the thread
         self._sent_ns = begin.sent_ns
         self.batched: Batched | None = None  #: the function, if it has `batch_size`
-        self.batch_size = begin.batch_sizes.get(index, 0) if begin.batch_sizes else 0
+        self._size_after_crash = begin.batch_sizes.get(index, 0) if begin.batch_sizes else 0
+        self._is_retried, self.rate_waste = begin.is_retried, begin.rate_waste
+        self._has_begun = self.is_recalled = False
         self.copies_output_to: list[_WorkerCall] = []
 
     def load(self) -> Context:
@@ -262,9 +270,9 @@ class _WorkerCall(running.IdleHost):
         _thread_work.set(self.thread_work)
         decimal.setcontext(decimal.getcontext().copy())  # otherwise, all calls could change the one from the imports
         if self.batched is not None:
-            self._shared.collector.expect(self, self.batched)
-        if self.batch_size:
-            print(RUNS_AGAIN.format(self.batch_size), file=sys.stderr)
+            self._shared.collector.expect(self, self.batched, self._largest_batch(self.batched.size))
+        if self._size_after_crash:
+            print(RUNS_AGAIN.format(self._size_after_crash), file=sys.stderr)
         if self._needs_thread:
             end = await self._outcome_of_thread()
         else:
@@ -280,6 +288,29 @@ class _WorkerCall(running.IdleHost):
         self._has_ended = True
         self.variables.pop(CALL_TOKEN, None)
         self._shared.end(self, end)
+
+    def _largest_batch(self, size: int) -> int:
+        if self._is_retried:
+            return 1
+        return min(size_of_retry(size, self.batch.failures, self.task_spec.retry), self._size_after_crash or size)
+
+    def begin(self) -> None:
+        """Note that the function begins unless the call is stopped, so that it can no longer be recalled."""
+        shared = self._shared
+        with shared.sending:
+            self._has_begun = not self.stopped
+        if self._has_begun and self.task_spec.limits:
+            shared.loop.call_soon_threadsafe(shared.loop.call_later, SETTLE_S, shared.send, protocol.Begun(self.id))
+        elif self._has_begun:
+            shared.send(protocol.Begun(self.id))
+
+    def recall(self) -> bool:
+        """Stop the call and return True, unless it has begun or is stopped already."""
+        with self._shared.sending:
+            if not (self._has_begun or self.stopped):
+                self.is_recalled = True
+                self._interrupt("preempted")
+        return self.is_recalled
 
     async def _wait_for_threads(self, work: list[Future[Any]], end: End) -> None:
         """Wait for the work that the call has left in threads, which could otherwise overlap with a retry."""
@@ -328,6 +359,11 @@ class _WorkerCall(running.IdleHost):
         del self._loaded
         if isinstance(loaded, BaseException):
             raise loaded
+        running.notice_stop(self.key)  # a stopped call must not begin
+        if self.batched is None:
+            self.begin()
+        if self.stopped:
+            raise TaskStopped
         return loaded
 
     async def _call(self) -> bytes:
@@ -408,9 +444,6 @@ class _WorkerCall(running.IdleHost):
 
     def _call_in_thread(self) -> bytes:
         entry, arguments = self._take_loaded()
-        running.notice_stop(self.key)  # a stopped call must not begin
-        if self.stopped:
-            raise TaskStopped
         try:
             with running.at_end_of_task():
                 return entry(*arguments)

@@ -11,6 +11,7 @@ from tiflow.master.translation import input_jobs, outcomes, payloads, releases, 
 from tiflow.master.translation.cache import Cache
 from tiflow.master.translation.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.actions.limits import rate_waste
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.plan.executor_choice import is_medium
 from tiflow.sched.state.calls import Call, Kind
@@ -83,6 +84,9 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
     )
     if allocation.sharing_key and task.calls_per_worker > 1:
         message.worker = str(allocation.id)
+        message.is_retried = _is_retried(state, call)
+        if call.holds:
+            message.rate_waste = rate_waste(state, call)
     elif allocation.sharing_key:
         message.tentative = state.index.loads[allocation.executor].allocations[allocation.id].items > 1
         message.is_medium = is_medium(state, call)
@@ -108,6 +112,15 @@ def name_deployed_code(state: State, assignment: pb.Assignment, task: TaskSpec) 
     assert isinstance(task.work, Python)
     code = pb.DeployedCode(app=release.app, version=release.version, target=task.work.function)
     assignment.deployed_code.CopyFrom(code)
+
+
+def _is_retried(state: State, call: Call) -> bool:
+    """Whether a user has retried a failed call, or a workflow in which this step had begun."""
+    progress = state.workflows.get(call.owner)
+    if progress is None or not progress.used_keys:
+        return bool(call.failed_revision)
+    step = state.steps.get((call.owner, call.position))
+    return step is not None and any(used.path == step.spec.path for used in progress.used_keys)
 
 
 def _completed(task: TaskSpec, state: State, call: Call, job: Call, arguments: Arguments) -> TaskSpec:

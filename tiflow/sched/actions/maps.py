@@ -179,7 +179,8 @@ def requeue_slice(state: State, uid: int) -> None:
     (start, stop), *later = progress.unqueued
     slice_stop = min(stop, start - start % CHUNK_ITEMS + CHUNK_ITEMS)
     (marks,) = results.marks(state, uid, start, slice_stop)
-    ranges = list(bitsets.runs(marks.items & ~marks.succeeded, marks.first))
+    failed = set(bitsets.runs(marks.failed, marks.first))
+    ranges = sorted([*failed, *bitsets.runs(marks.items & ~marks.succeeded & ~marks.failed, marks.first)])
     if len(ranges) > state.bounds.slice_rows:
         del ranges[state.bounds.slice_rows :]
         slice_stop = ranges[-1][1]
@@ -189,6 +190,8 @@ def requeue_slice(state: State, uid: int) -> None:
     for range_start, range_stop in ranges:
         results.unmark(state, uid, range_start, range_stop)
         items = replace(jobs.new_items(state, owner, range_start, range_stop), attempt=progress.attempt)
+        if (range_start, range_stop) in failed:  # so that they join no batches
+            items = replace(items, failed_revision=progress.failed_revision)
         if not owner.request.id and options_of(state, owner).at_most_once:  # nobody can retry a submitted map
             items = replace(items, stop=at_most_once.LOST_RESULT)
         ordered_limits.line_up(state, calls.wait(state, items), template_of(state, items))

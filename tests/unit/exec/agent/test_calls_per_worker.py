@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.exec.agent.support import check_indexes
-from tiflow.exec.agent.actions import Assignment, Cancel, Kill, Run, call_id
+from tiflow.exec.agent.actions import Assignment, Cancel, Kill, Recall, Run, call_id
 from tiflow.exec.agent.calls_per_worker import FINISH_S_MAX, Death
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.ends import TaskEnd
@@ -52,6 +52,7 @@ def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at
     (run,) = agent.assign([calls(1, 1, timeout_ms=500)], now=0.0)
     call = call_id(run.number, 0)
     agent.mark_threads(run.slot)
+    agent.mark_begun(run.slot, call, now=0.0)
     assert agent.release(now=0.1) == [Cancel(run.slot, call, "shutdown")]
 
     second_stops = agent.tick({}, now=ends_at)
@@ -59,6 +60,29 @@ def test_a_thread_may_finish_during_a_shutdown_but_not_after_its_timeout(ends_at
 
     assert second_stops == ([] if cause is Cause.SUCCEEDED else [Cancel(run.slot, call, "timeout")])
     assert ends(agent)[1] is cause
+
+
+def test_a_batch_that_begins_later_gets_a_timer_for_its_timeout():
+    agent = leased(1)
+    (run,) = agent.assign([calls(1, 1, timeout_ms=1_000)], now=0.0)
+    call = call_id(run.number, 0)
+    agent.mark_collected(run.slot, call)
+    agent.tick({}, now=1.0)
+    assert agent.next_tick() > 100
+
+    agent.begin_batch(run.slot, [call], now=2.0)
+
+    assert agent.next_tick() == 3
+
+
+def test_a_shutdown_asks_only_for_the_calls_that_have_not_begun():
+    agent = leased(1)
+    (run,) = agent.assign([calls(1, 2)], now=0.0)
+    agent.mark_begun(run.slot, call_id(run.number, 0), now=0.0)
+
+    assert agent.drain(now=0.0) == [Recall(run.slot, call_id(run.number, 1))]
+    agent.calls_ended(run.slot, (), now=0.0, refused=[call_id(run.number, 1)])
+    assert ends(agent) == {1: Cause.GIVEN_BACK}
 
 
 def test_calls_whose_process_keeps_dying_before_any_batch_run_alone_in_the_end():

@@ -80,6 +80,9 @@ class World:
             memory.claim_task(run.number, 0)
             memory.keep_first_task()
             memory.begin_function()
+            if run.slot < 0:
+                self.agent.mark_begun(run.slot, call_id(run.number, 0), self.now_s)
+                self.runner.perform([])
         return fence
 
     def find(self, fence: int) -> tuple[WorkerProcess, Run]:

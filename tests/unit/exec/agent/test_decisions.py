@@ -273,6 +273,8 @@ def test_calls_that_share_a_process_begin_after_its_import():
 
     assert agent.tick({}, 4.0, {run.slot: Stage.LOADING}) + agent.tick({}, 4.1) == []
     assert reports(agent) == []
+    for index in range(2):
+        agent.mark_begun(run.slot, call_id(run.number, index), 4.1)
     assert agent.tick({}, 6.0) == []
     assert reports(agent) == [("started", 1, 0, 2)]
     assert len(agent.tick({}, 6.2)) == 2

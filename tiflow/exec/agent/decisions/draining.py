@@ -41,4 +41,7 @@ class Intake:
         """Release the waiting tasks, and end each batch after its running task."""
         for lease in list(self._leases.by_fence.values()):
             self._leases.end_waiting(lease, Cause.RELEASED)
-        return [Skip(batch.slot, batch.number) for batch in filter(None, self._slots.batches)]
+        actions: list[Action] = [Skip(batch.slot, batch.number) for batch in filter(None, self._slots.batches)]
+        for process in self._slots.shared.values():
+            actions += process.recall(process.calls.values())
+        return actions

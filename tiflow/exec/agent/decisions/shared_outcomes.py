@@ -28,8 +28,7 @@ class SharedOutcomes:
         self, process: SharedProcess, ends: Iterable[tuple[int, TaskEnd]], refused: Sequence[int], *, is_closed: bool
     ) -> list[Action]:
         self._slots.changed.add(process.slot)
-        if is_closed or refused:
-            process.is_closed = True
+        process.is_closed |= is_closed
         actions: list[Action] = []
         for id, end in ends:
             call = process.remove(id)
@@ -38,6 +37,8 @@ class SharedOutcomes:
         for id in reversed(refused):
             call = process.remove(id)
             if call is not None:
+                lease = self._leases.by_fence.get(call.assignment.fence)
+                process.is_closed |= lease is None or not lease.is_outdated  # else it was recalled
                 self._put_back(process, call)
         if not process.calls:
             self._slots.remove_process(process)

@@ -28,11 +28,19 @@ class Begin(WorkerMessage):
     variables: dict[str, str]  #: the variables that differ between batches; see `tiflow.base.task_variables`
     sent_ns: int  #: CLOCK_BOOTTIME; the time limits count from here
     batch_sizes: dict[int, int] | None = None  #: see `Lease.batch_sizes`
+    is_retried: bool = False  #: see `Assignment` for this field and the next
+    rate_waste: float = 0.0
 
 
 class StopCall(WorkerMessage):
     call: int
     reason: str  #: one of `STOP_REASONS`
+
+
+class RecallCall(WorkerMessage):
+    """Answer with `Refused` instead of running a call, unless its function has begun."""
+
+    call: int
 
 
 class LeaderReply(WorkerMessage):
@@ -55,7 +63,7 @@ class Failed(WorkerMessage):
 
 
 class Refused(WorkerMessage):
-    """Tells the agent that a call has not begun, and needs a new worker process."""
+    """Tells the agent that a call has not begun, because it was recalled or needs a new worker process."""
 
     call: int
 
@@ -86,6 +94,12 @@ class InThread(WorkerMessage):
     call: int
 
 
+class Begun(WorkerMessage):
+    """Tells the agent that the function of a call has begun."""
+
+    call: int
+
+
 class StartUp(WorkerMessage):
     """Asks the agent whether this call must run its app's one-time start-up code, or reports that it has run it."""
 
@@ -105,8 +119,10 @@ class BatchBegins(WorkerMessage):
     calls: list[int]
 
 
-ToWorker: TypeAlias = Begin | StopCall | LeaderReply
-ToAgent: TypeAlias = Ended | Failed | Refused | Output | Ask | Transfer | InThread | StartUp | Collected | BatchBegins
+ToWorker: TypeAlias = Begin | StopCall | RecallCall | LeaderReply
+ToAgent: TypeAlias = (
+    Ended | Failed | Refused | Output | Ask | Transfer | InThread | Begun | StartUp | Collected | BatchBegins
+)
 
 
 def frame(message: WorkerMessage) -> bytes:
