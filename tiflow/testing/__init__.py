@@ -10,6 +10,7 @@ costs nothing.
 # eager_executor  runs the calls that the scheduler grants, and passes on the requests of workflows
 # eager_caller    the encoding and the checks of the role `caller`
 # eager_calls     one attempt of a call
+# eager_loops     the event loops of async calls
 # eager_stack     the thread in which the function of a workflow can wait
 # recordings      `record` and `replay`: try new code on the steps of a real run
 

@@ -1,10 +1,7 @@
 """Runs an attempt in this process, with the encoding and the context variables of a worker process."""
 
-import asyncio
 import pickle
-import sys
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from contextvars import Context
 from dataclasses import dataclass
@@ -16,9 +13,9 @@ from tiflow.python import calls, middleware, running
 from tiflow.python.pickling import input_jobs
 from tiflow.python.raised import CallFailed, Raised
 from tiflow.replay.data import WorkerStore, read_input_job
-from tiflow.rpc.pending import Pending
 from tiflow.spec.model import INLINE_BYTES_MAX, Blob, TaskSpec
 from tiflow.spec.steps import Data
+from tiflow.testing.eager_loops import Loops
 
 T = TypeVar("T")
 
@@ -72,51 +69,19 @@ def attempt_variables(job_id: str, job_key: str, index: int, attempt: int) -> di
     }
 
 
-def as_attempt(variables: dict[str, str], task: TaskSpec, function: Callable[[], T]) -> T:
+def as_attempt(loops: Loops, variables: dict[str, str], task: TaskSpec, function: Callable[[], T]) -> T:
     """Call a function with new context variables, as a worker process would.
 
-    The function runs in the caller's thread, where it sees the test's database transaction. Another thread is used
-    only if the caller's thread is running an event loop, because a task may start its own loop.
+    If possible, the function runs in the caller's thread, where it sees the test's database transaction.
     """
 
     def attempt() -> T:
         call_variables.set(variables)
-        running.shared_call.set(_AttemptState(task))
+        running.shared_call.set(_AttemptState(task, loops))
         with running.at_end_of_task():
             return function()
 
-    if not _has_running_loop():
-        return Context().run(attempt)
-    with ThreadPoolExecutor(1, "tiflow-eager") as thread:
-        return thread.submit(Context().run, attempt).result()
-
-
-async def to_test_thread(function: Callable[[], T]) -> T:
-    """Call a function outside the event loop. With Django, use the thread that holds the test's transaction."""
-    if "django.db" not in sys.modules:
-        return await asyncio.to_thread(function)
-    from asgiref.sync import sync_to_async
-
-    return await sync_to_async(function)()
-
-
-class InTestThread(Pending):
-    """Precedes `result`. An event loop leaves the function to `to_test_thread`, and a thread calls it itself."""
-
-    def __init__(self, function: Callable[[], Any]) -> None:
-        self.result = function
-
-    async def ready(self) -> None:
-        value = await to_test_thread(self.result)
-        self.result = lambda: value
-
-
-def _has_running_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+    return loops.outside_loop(lambda: Context().run(attempt))
 
 
 @dataclass
@@ -124,16 +89,9 @@ class _AttemptState:
     """See `running.SharedCall`."""
 
     task_spec: TaskSpec
+    loops: Loops
     current: running.AttemptRecord | None = None
     at_end: ExitStack | None = None
 
     def run_coroutine(self, function: Coroutine[Any, Any, Any]) -> Any:
-        if "django.db" not in sys.modules:
-            with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # keeps the thread's own loop
-                return runner.run(function)
-        from asgiref.sync import async_to_sync
-
-        async def wait() -> Any:
-            return await function
-
-        return async_to_sync(wait)()  # Django's async queries then use the connection of this thread
+        return self.loops.run(function)

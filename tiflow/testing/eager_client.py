@@ -2,6 +2,7 @@
 
 import pickle
 import random
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures as standard
 from contextlib import contextmanager
@@ -11,6 +12,7 @@ from typing import Any, Literal, Never, cast
 
 from msgspec.structs import replace
 
+from tiflow.base.clock import SystemClock
 from tiflow.base.threads import resolve
 from tiflow.client import connect
 from tiflow.client.apps import settings
@@ -49,9 +51,9 @@ from tiflow.spec.model import CURRENT_RULES, Command, JobSpec, Python
 from tiflow.spec.options import FOLLOW_UPS, START, SUBMIT, WORKFLOW, check_options
 from tiflow.spec.steps import GRACE
 from tiflow.testing import eager_caller
-from tiflow.testing.eager_calls import MemoryStore, to_test_thread
+from tiflow.testing.eager_calls import MemoryStore
 from tiflow.testing.eager_executor import EagerWork, command_function
-from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerMasters
+from tiflow.testing.eager_masters import NEEDS_CLUSTER, EagerMasters, refuse_connection
 
 #: options that are validated but otherwise ignored, because they need files or machines, or start other jobs
 _NOT_APPLIED = ("packages", "working_dir", "inputs", "limit", "concurrency", *FOLLOW_UPS)
@@ -71,6 +73,9 @@ def eager(
 
     Delays, sleeps, `deadline`, `expires` and the timeouts of waits follow a simulated clock. It begins at `now`,
     which needs a time zone, and moves only when the test waits for a job or calls `EagerClient.skip_time`.
+    Without `now`, the clock also follows freezegun and time-machine.
+
+    Async calls run in the event loop of the test if the test awaits them, and otherwise in one loop of the block.
 
     With ``role="caller"``, the test acts like a web server whose token has that role. Its arguments and signals
     travel as data, and the values, options and methods that the role cannot use raise an error. Tasks are not
@@ -97,7 +102,7 @@ def eager(
     outer_defaults, runner.eager_defaults = runner.eager_defaults, defaults
     outer, connect.substitute = connect.substitute, client
     outer_hooks = runner.eager_to_thread, runner.wall_time, runner.replacements
-    runner.eager_to_thread, runner.replacements = to_test_thread, {}
+    runner.eager_to_thread, runner.replacements = client._eager.executor.loops.to_thread, {}
     runner.wall_time = lambda: client._eager.scheduler.now_ms / 1_000
     try:
         yield client
@@ -108,6 +113,7 @@ def eager(
     finally:
         connect.substitute, runner.eager_defaults = outer, outer_defaults
         runner.eager_to_thread, runner.wall_time, runner.replacements = outer_hooks
+        client._eager.executor.loops.close()
     unread = client._runner.unread()
     if unread:
         listed = "; ".join(f"{name}: {describe(failure)}" for name, failure in unread[:10])
@@ -117,7 +123,8 @@ def eager(
 class EagerClient(Client):
     """The client of an `eager` block. `job` and `jobs` find the jobs that were started in the block.
 
-    Its jobs can be read, awaited, canceled and signaled. Other requests raise FailedPrecondition.
+    Its jobs can be read, awaited, canceled and signaled, also with `signal_jobs`. Other requests raise
+    FailedPrecondition.
     """
 
     def __init__(self, now: datetime | None = None, role: str = "submitter") -> None:
@@ -177,9 +184,12 @@ class EagerClient(Client):
 
 
 class _EagerServices(Services):
+    awaited_streams = -sys.maxsize  # streams cost nothing here, and `_JobWaiter` would block the event loop
+    executors = blobs = property(refuse_connection)
+
     def __init__(self, masters: EagerMasters) -> None:  # deliberately opens no channels
         self.masters = cast("Any", masters)
-        self.rng = random.SystemRandom()
+        self.rng, self.clock = random.SystemRandom(), SystemClock()
         self._store = masters.executor.store
 
     @property

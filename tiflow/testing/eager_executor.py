@@ -8,6 +8,7 @@ process there, and this module pauses the thread.
 
 import json
 import pickle
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -28,7 +29,7 @@ from tiflow.python.commands import line_of, replacement_of
 from tiflow.python.encoding import call_item, call_parts
 from tiflow.python.pickling import pickler
 from tiflow.python.raised import CallFailed, Raised
-from tiflow.python.runner import name_of
+from tiflow.python.runner import name_of, workflow_threads
 from tiflow.python.running import Leaving, WorkflowAttempt
 from tiflow.python.workflows import WorkflowItem
 from tiflow.replay import events
@@ -49,6 +50,7 @@ from tiflow.spec.follow_ups import EncodedEvent
 from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, Python, RetryPolicy, TaskSpec
 from tiflow.spec.steps import StepReply, StepRequest
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables, call_function
+from tiflow.testing.eager_loops import Loops
 from tiflow.testing.eager_scheduler import EXECUTOR, Scheduler, plain_job, plain_task_spec
 from tiflow.testing.eager_stack import Stack
 
@@ -70,11 +72,13 @@ class EagerExecutor:
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.store = MemoryStore()
+        self.loops = Loops()
         self.work: dict[int, EagerWork] = {}  #: by the uid of a job, or of the call of a step
         self.paused: dict[int, _Process] = {}  #: by uid, the suspended workflows that can continue without a replay
 
     def commit(self, action: Action) -> Any:
         """Commit an action, and run calls until all work that follows from it has ended or waits for the test."""
+        self.loops.note_loop()
         granted: deque[Call] = deque()
         value = self.scheduler.commit(action, granted)
         paused = []
@@ -123,12 +127,12 @@ class EagerExecutor:
                 process.abandon()
                 process = None
             return as_attempt(
-                variables, work.task_spec, partial((process or _Process(self, work)).run, call, granted)
+                self.loops, variables, work.task_spec, partial((process or _Process(self, work)).run, call, granted)
             )
 
         assert call.count == 1, "no run time is reported, so the scheduler grants the items of a map one by one"
         arguments = work.arguments[index if call.kind is Kind.ITEMS else 0]
-        return as_attempt(variables, work.task_spec, partial(self._call, work, arguments, has_retries))
+        return as_attempt(self.loops, variables, work.task_spec, partial(self._call, work, arguments, has_retries))
 
     def _call(self, work: EagerWork, arguments: bytes, has_retries: bool) -> Outcome:
         try:
@@ -216,6 +220,7 @@ class _Process(running.IdleHost):
         self._stack: Stack | None = None
         self._outcome: Outcome | None = None
         self._cancel_order = 0  #: as of the last reply
+        self._threads_of_test: set[threading.Thread] = set()  #: the threads that began during its pauses
         self._call: Call  #: with the present lease
         self._granted: deque[Call]
 
@@ -253,7 +258,7 @@ class _Process(running.IdleHost):
             work.task_spec, call.attempt, call.failures, job_key, 0, project, functions=work.functions
         )
         if self._stack is not None:
-            attempt = attempt._replace(call=self._stack.call)
+            attempt = attempt._replace(call=self._call_step)
         try:
             outcome = executor.outcome_of(run(self, attempt, work.function, item, executor.store))
         except CallFailed as failure:
@@ -262,6 +267,15 @@ class _Process(running.IdleHost):
             return
         if not self.is_leaving:
             self._outcome = outcome
+
+    def _call_step(self, in_new_context: Callable[..., Any], perform: Callable[..., Any], *args: Any) -> Any:
+        def step() -> Any:
+            running.workflow_loop.set(self._executor.loops.run)  # its new context knows nothing of eager mode
+            return perform(*args)
+
+        assert self._stack is not None
+        workflow_threads.difference_update(self._threads_of_test)  # the replay takes each new thread for its own
+        return self._stack.call(in_new_context, step)
 
     # ---- requests
 
@@ -277,7 +291,9 @@ class _Process(running.IdleHost):
         if reply.must_exit and decoded.awaits and self._should_pause():
             assert self._stack is not None
             self._executor.paused[self._call.uid] = self
+            older = threading.enumerate()
             self._stack.pause()
+            self._threads_of_test.update(set(threading.enumerate()).difference(older))
             reply = self._reply(admitted)
         return msgpack.encode(reply)
 

@@ -1,20 +1,19 @@
 """Takes the place of the channel to the masters, and answers the requests of ordinary `Job` objects."""
 
 import pickle
-import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, Never
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.task_variables import task_variables
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, Rejected
 from tiflow.master.admission import admission, starting
+from tiflow.master.api.bulk.selection import Selection
 from tiflow.master.translation import outcomes, payloads, published, steps
 from tiflow.master.translation.locations import running_call
 from tiflow.master.views import history, results, step_pages, tasks
@@ -25,11 +24,12 @@ from tiflow.python import running
 from tiflow.python.encoding import call_item, plain_arguments
 from tiflow.rpc.api.arguments import GetArguments, JobArguments
 from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.bulk import BulkSignal, ChangeJobs
 from tiflow.rpc.api.jobs import CancelJob, GetJob, GetJobStory, JobEvents, ListJobs, RunNowJob, WaitJobs, WatchJob
 from tiflow.rpc.api.published import GetCheckpoint, Publish, WatchValues
 from tiflow.rpc.api.request import Request
 from tiflow.rpc.api.workflows import ListSteps, SendSignal, WatchReply
-from tiflow.rpc.pending import Waiting
+from tiflow.rpc.pending import Items, Waiting, each
 from tiflow.sched.actions import archive, cancel_and_pause, workflows
 from tiflow.sched.actions.delays import run_now
 from tiflow.sched.actions.duplicates import repeated_starts
@@ -43,15 +43,20 @@ from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import JobSpec, KeptResult
 from tiflow.spec.published import NEWEST, Author, ValuePage, outdated
-from tiflow.spec.steps import AWAIT
+from tiflow.spec.steps import AWAIT, signal_token
 from tiflow.testing import eager_caller
-from tiflow.testing.eager_calls import InTestThread
 from tiflow.testing.eager_executor import EagerExecutor, EagerWork
-from tiflow.testing.eager_scheduler import Scheduler, plain_job, plain_task_spec
+from tiflow.testing.eager_scheduler import Scheduler, plain_job, plain_task_spec, system_ms
+from tiflow.views.bulk import BulkSlice, ChangedJob, RefusedJob
+from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo, JobPage, JobUpdate
 
 NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
 SKIPS_MAX = 10_000  #: maximum number of timers that one wait skips, since a workflow may poll for a signal forever
+
+
+def refuse_connection(_: object) -> Never:
+    raise FailedPrecondition(f"a direct request to a master or an executor {NEEDS_CLUSTER}")
 
 
 class EagerMasters:
@@ -59,13 +64,14 @@ class EagerMasters:
 
     addresses = given_addresses = ("eager",)
     timeout_s = 1.0
+    preferred = given_tls = property(refuse_connection)
 
     def __init__(self, now: datetime | None = None, role: str = SUBMITTER) -> None:
         self._role = role
-        self.scheduler = Scheduler(_now_ms() if now is None else round(now.timestamp() * 1_000))
+        self.scheduler = Scheduler(None if now is None else round(now.timestamp() * 1_000))
         self.executor = EagerExecutor(self.scheduler)
         self._state = self.scheduler.state
-        self._began_now = now is None
+        self._in_turn = self.executor.loops.in_turn
         self._numbers = count(1)
         self._read: set[int] = set()  #: the uids of the jobs that the test has looked at since their end
 
@@ -86,7 +92,7 @@ class EagerMasters:
         admitted = admission.admit(spec, "eager")
         admitted = replace(admitted, request=replace(admitted.request, digest=digest))
         admitted = replace(admitted, sources=tuple(map(InputSource, input_uids)))
-        if self._began_now and spec.start_at_ms <= _now_ms():  # the caller may have read the real clock
+        if self.scheduler.follows_system and spec.start_at_ms <= system_ms():  # the caller may have read that clock
             self.scheduler.now_ms = max(self.scheduler.now_ms, spec.start_at_ms)
 
         def start(state: State) -> Receipt:
@@ -118,6 +124,17 @@ class EagerMasters:
             scheduler.now_ms = max(scheduler.now_ms, due_at_ms)
             self.executor.commit(lambda state: None)
         scheduler.now_ms = max(scheduler.now_ms, until_ms)
+
+    def _is_behind(self) -> bool:
+        """Whether the test has moved a frozen clock past something that is due."""
+        scheduler = self.scheduler
+        if not scheduler.is_traveling or self._state.index.fences:
+            return False
+        return any(at_ms <= scheduler.now_ms for at_ms in scheduler.due_times())
+
+    def _catch_up(self) -> None:
+        if self._is_behind():
+            self.run_until(self.scheduler.now_ms)
 
     def _finish(self, job: Call, is_enough: Callable[[], bool] = lambda: False, goal: str = "") -> None:
         """Skip time until a job has ended, or until `is_enough`. Raises FailedPrecondition if neither happens."""
@@ -164,7 +181,10 @@ class EagerMasters:
     # ---- requests
 
     def call(self, request: Request[Any], **_: Any) -> Any:
+        self._catch_up()
         match request:
+            case ChangeJobs(signal=BulkSignal() as bulk_signal):
+                return self._signal_jobs(request, bulk_signal)
             case WaitJobs():
                 return self._wait(request)
             case CancelJob():
@@ -189,6 +209,26 @@ class EagerMasters:
                 )
         with self.scheduler.lock:
             return self._answer_read(self._state, request)
+
+    def _signal_jobs(self, request: ChangeJobs, signal: BulkSignal) -> BulkSlice:
+        _check_filter(request.filter)
+        state, token = self._state, signal_token(signal.name, signal.key)
+        with self.scheduler.lock:
+            cutoff = request.cutoff or state.next_uid
+            selection = Selection(replace(request, cutoff=cutoff))
+            jobs = [state.calls[uid] for uid in sorted(state.index.jobs.values()) if uid < cutoff]
+            jobs = [job for job in jobs if selection.includes(state, job)]
+        changed, errors = [], []
+        for job in jobs:
+            try:
+                if not request.dry_run:
+                    if (job.uid, token) in state.signals or not selection.has_state(state, state.calls[job.uid]):
+                        continue  # a repeat, or an earlier signal has ended the job
+                    self.call(SendSignal(job.request.id, signal.name, signal.data, token, job.uid))
+                changed.append(ChangedJob(job.request.id, job.uid))
+            except Rejected as error:
+                errors.append(RefusedJob(job.request.id, error.code, str(error)))
+        return BulkSlice(cutoff, tuple(changed), tuple(errors))
 
     def _answer_read(self, state: State, request: Request[Any]) -> Any:
         match request:
@@ -222,16 +262,23 @@ class EagerMasters:
         raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
 
     def stream(self, make: Callable[[], Request[Any]], **_: Any) -> Iterator[Any]:
+        return each(self.streaming(make))
+
+    def streaming(self, make: Callable[[], Request[Any]], **_: Any) -> Items[Any]:
         request = make()
+        if self._is_behind():
+            yield from self._in_turn(self._catch_up)
         if isinstance(request, WatchReply):
-            yield self._wait_for_reply(request)
+            yield (yield from self._in_turn(partial(self._wait_for_reply, request)))
             return
         if isinstance(request, WatchValues):
             yield from self._values(request)
             return
         if not isinstance(request, WatchJob):
             raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
-        self._finish(self._find(request.id, request.uid))
+        job = self._find(request.id, request.uid)
+        if job.outcome is None:
+            yield from self._in_turn(partial(self._finish, job))
         row = request.from_row
         while True:
             with self.scheduler.lock:
@@ -242,27 +289,20 @@ class EagerMasters:
             if row >= update.job.result_rows:
                 return
 
-    streaming = stream  # nothing is ever pending, because a wait runs the job
-
     def calling(self, request: Request[Any], **_: Any) -> Waiting[Any]:
-        """A write may run tasks, and under Django they must see the transaction of the test."""
-        if request.reads or "django.db" not in sys.modules:
+        """A write may run tasks, which need the event loop of the test, and under Django its transaction."""
+        if request.reads and not self._is_behind():
             return self.call(request)
-        answer = InTestThread(partial(self.call, request))
-        yield answer
-        return answer.result()
+        return (yield from self._in_turn(partial(self.call, request)))
 
-    def _values(self, request: WatchValues) -> Iterator[ValuePage]:
+    def _values(self, request: WatchValues) -> Items[ValuePage]:
         """A reader that waits skips time, but only until the next value."""
         start = request.start
         while True:
             job = self._find(request.id, request.uid)
             if request.wait_ms:
-                self._finish(
-                    job,
-                    partial(has_value, self._state, job.uid, request.name, start),
-                    f" to publish {request.name!r}",
-                )
+                is_enough = partial(has_value, self._state, job.uid, request.name, start)
+                yield from self._in_turn(partial(self._finish, job, is_enough, f" to publish {request.name!r}"))
             with self.scheduler.lock:
                 page = page_of(self._state, self._find(request.id, job.uid), request.name, start)
             yield page
@@ -318,9 +358,7 @@ class EagerMasters:
         return find_reply()
 
     def _list(self, request: ListJobs) -> JobPage:
-        for name in ("arguments", "signature"):
-            if getattr(request.filter, name):
-                raise FailedPrecondition(f"the filter `{name}` {NEEDS_CLUSTER}")
+        _check_filter(request.filter)
         matcher = JobMatcher(request.filter)
         found = []
         for uid in sorted(self._state.index.jobs.values(), reverse=True):
@@ -334,5 +372,7 @@ class EagerMasters:
         return JobPage(tuple(found[: request.limit]), found[request.limit - 1].uid)
 
 
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
+def _check_filter(wanted: JobFilter) -> None:
+    for name in ("arguments", "signature"):
+        if getattr(wanted, name):
+            raise FailedPrecondition(f"the filter `{name}` {NEEDS_CLUSTER}")

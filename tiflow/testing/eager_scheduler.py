@@ -3,12 +3,14 @@
 import os
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
 
+from tiflow.base.startup import if_imported
 from tiflow.sched.actions import executors
 from tiflow.sched.actions.admin.cluster import set_origin
 from tiflow.sched.leader import Action, SchedulerLeader
@@ -35,18 +37,48 @@ _BOUNDS = Bounds(
 class Scheduler:
     """Runs actions. Hold `lock` while you read `state`, because another thread's open transaction would be visible.
 
-    Attributes:
-        now_ms: The simulated clock, which serves as both the wall clock and the log time.
+    Args:
+        began_ms: Where the clock begins. With None, it begins now, and follows freezegun and time-machine.
     """
 
-    def __init__(self, now_ms: Millis) -> None:
-        self.now_ms = now_ms
+    def __init__(self, began_ms: Millis | None) -> None:
+        self.follows_system = began_ms is None
+        self._own_ms = began_ms  #: the time while no library sets the clock
+        self._skipped_ms = 0  #: on top of the time that a library has set
+        self._lead_ms = 0  #: of the log time over the clock, which a library may have set back
         self.lock = threading.RLock()
         self._machine = Machine(_BOUNDS)
         self.state = self._machine.state
         self._leader = SchedulerLeader(self.state, Conditions((EXECUTOR,)))
         self.commit(lambda state: set_origin(state, os.urandom(16).hex()), deque())
         self.commit(lambda state: executors.register(state, Executor(EXECUTOR, EXECUTOR, "", 1 << 30)), deque())
+
+    @property
+    def is_traveling(self) -> bool:
+        """Whether freezegun or time-machine sets the clock."""
+        hatch = if_imported("time_machine", "escape_hatch")
+        is_frozen = time.time_ns.__module__ == "freezegun.api"
+        return self.follows_system and (is_frozen or (hatch is not None and hatch.is_travelling()))
+
+    @property
+    def now_ms(self) -> Millis:
+        """The simulated wall clock."""
+        if self.is_traveling:
+            return system_ms() + self._skipped_ms
+        self._own_ms, self._skipped_ms = system_ms() if self._own_ms is None else self._own_ms, 0
+        return self._own_ms
+
+    @now_ms.setter
+    def now_ms(self, now_ms: Millis) -> None:
+        if self.is_traveling:
+            self._skipped_ms = max(self._skipped_ms, now_ms - system_ms())
+        else:
+            self._own_ms = now_ms
+
+    def _clock(self) -> Clock:
+        now_ms = self.now_ms
+        self._lead_ms = max(self._lead_ms, self.state.clock.now_ms - now_ms)
+        return Clock(now_ms + self._lead_ms, now_ms, now_ms + self._lead_ms)
 
     def commit(self, action: Action, granted: deque[Call] | None) -> Any:
         """Run an action and everything that follows from it. Return its value, or raise its error.
@@ -57,7 +89,7 @@ class Scheduler:
         """
         with self.lock:
             self._leader.set_granting(granted is not None)
-            clock, actions, replies = Clock(self.now_ms, self.now_ms, self.now_ms), deque([action]), []
+            clock, actions, replies = self._clock(), deque([action]), []
             while actions or self._leader.idle_ms(clock) == 0:
                 proposal = self._leader.next_entry(clock, actions)
                 if proposal.bugs:
@@ -89,8 +121,9 @@ class Scheduler:
         """
         due_at_ms: dict[int, Millis] = {}
         with self.lock:
-            index = self.state.index
-            for at_ms, timer, key in (*index.wall_timers, *index.timers):
+            index, clock = self.state.index, self._clock()
+            timers = [(at_ms - clock.now_ms + clock.wall_ms, timer, key) for at_ms, timer, key in index.timers]
+            for at_ms, timer, key in (*index.wall_timers, *timers):
                 if timer not in (Timer.DELAY, Timer.RETRY, Timer.SLEEP, Timer.DEADLINE, Timer.EXPIRY):
                     continue
                 job = self.state.calls[key[0] if timer == Timer.SLEEP else key]
@@ -98,6 +131,10 @@ class Scheduler:
                 if job.outcome is None and job.lease is None and (with_limits or not is_limit):
                     due_at_ms[job.uid] = min(at_ms, due_at_ms.get(job.uid, at_ms))
         return list(due_at_ms.values())
+
+
+def system_ms() -> Millis:
+    return time.time_ns() // 1_000_000
 
 
 def plain_task_spec(task: TaskSpec, function: Callable[..., Any] | None = None) -> TaskSpec:

@@ -23,6 +23,7 @@ from tiflow.spec import names
 from tiflow.spec.model import Blob, Python, TaskSpec
 from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, Verdict
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
+from tiflow.testing.eager_loops import Loops
 from tiflow.testing.eager_stack import Stack
 
 
@@ -127,7 +128,7 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
     variables = attempt_variables(recording.id, key, 0, 1)
     if scheduled := recording.input.scheduled:
         variables |= {"TIFLOW_SCHEDULED_AT": scheduled.local, "TIFLOW_SCHEDULED_ZONE": scheduled.timezone}
-    process.stack = Stack(lambda: as_attempt(variables, attempt.spec, check))
+    process.stack = Stack(lambda: as_attempt(Loops(), variables, attempt.spec, check))
     process.stack.run()
     verdict = process.verdicts[0]
     if verdict.difference:
