@@ -7,8 +7,9 @@ import math
 
 from msgspec import Struct
 
+from tiflow.exec.agent import calls_per_worker
 from tiflow.exec.agent.actions import Action, Skip, Stage
-from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX, STARTED_AFTER_S
+from tiflow.exec.agent.calls_per_worker import STARTED_AFTER_S
 from tiflow.exec.agent.leases import Lease
 
 TRUNCATE_AFTER_S = 0.002  #: time after which a worker process has certainly seen a Skip
@@ -86,7 +87,7 @@ class SlotBatch(Struct):
     def timeout_s(self) -> float:
         timeout_s = self.lease.assignment.spec.timeout_ms / 1_000
         if timeout_s and self.stage is Stage.LOADING:
-            return max(timeout_s, LOAD_S_MAX)
+            return max(timeout_s, calls_per_worker.LOAD_S_MAX)
         return timeout_s
 
     @property

@@ -21,8 +21,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
+from tiflow.exec.agent import calls_per_worker
 from tiflow.exec.agent.actions import Assignment, Run
-from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
 from tiflow.exec.linux import procs
@@ -103,7 +103,7 @@ class ServerProcess:
     @property
     def hangs(self) -> bool:
         if self.is_loading:
-            return now() > self.started_s + LOAD_S_MAX
+            return now() > self.started_s + calls_per_worker.LOAD_S_MAX
         return bool(self.late_workers(FORK_S_MAX))
 
     @property
@@ -336,7 +336,7 @@ class ForkServers:
             elif server.kill_at_s <= now():
                 self._context.supervisor.release_child(server.token)
             elif server.hangs:
-                self._give_up(server, "the fork server did not respond in time", LOAD_S_MAX)
+                self._give_up(server, "the fork server did not respond in time", calls_per_worker.LOAD_S_MAX)
                 server.kill_at_s = now()
 
     async def end_unused(self) -> None:

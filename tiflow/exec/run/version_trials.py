@@ -19,8 +19,8 @@ import structlog
 
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.exec.agent import calls_per_worker
 from tiflow.exec.agent.actions import Action, Assignment, Perform, Run
-from tiflow.exec.agent.calls_per_worker import LOAD_S_MAX
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
 from tiflow.exec.prepare import decode
@@ -58,7 +58,7 @@ class _TrialProcess(WorkerProcess):
         if self.death:
             self.note_exit()
         if not self.memory.look_for_ends():
-            return self.death or f"its imports have not ended within {LOAD_S_MAX:g} s"
+            return self.death or f"its imports have not ended within {calls_per_worker.LOAD_S_MAX:g} s"
         try:
             (end,) = self.memory.take_ends(1, is_durable=True)
         except DamagedMemory as error:
@@ -181,7 +181,7 @@ class VersionTrials:
         await self._context.supervisor.wait_for_lease()
         process = self._start(assignment)
         try:
-            await process.wait(LOAD_S_MAX)
+            await process.wait(calls_per_worker.LOAD_S_MAX)
             if process.death and now() >= self._context.agent.executor_lease.until:
                 raise Unavailable("the executor's lease has ended")
             failure = process.failure()
