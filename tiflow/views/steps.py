@@ -10,6 +10,7 @@ from tiflow.spec.model import Blob, KeptResult, Millis, Result
 from tiflow.spec.steps import CALL, END, JOB, SIGNAL, Fold, RecordedStep, StepOutcome, StepPage
 
 NEEDS_SHOWN_MAX = 1_000
+WITHHELD = "0" * 64  #: the digest of the blob that viewers get in place of a result, so that they still see its size
 
 
 class StepInfo(Struct, frozen=True):

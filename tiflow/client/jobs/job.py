@@ -348,9 +348,9 @@ class Job(HasFuture[R_co]):
 
         Args:
             number: The number of the step, as in `tiflow.types.StepInfo`.
-            pickles: Load the unmasked value itself, which can run arbitrary code, and needs its classes here. A value
-                of more than 64 KiB needs the role submitter. With False, return what the dashboard shows: JSON
-                values with secrets masked, which an executor may have to convert.
+            pickles: Load the unmasked value itself, which can run arbitrary code, and needs its classes here. This
+                needs the role caller, or submitter for more than 64 KiB. With False, return what the dashboard shows:
+                JSON values with secrets masked, which an executor may have to convert.
             timeout: How long to wait for that executor, in seconds or as a string such as "30s".
 
         Raises:

@@ -10,7 +10,7 @@ from tiflow.rpc.api.jobs import GetJob
 from tiflow.rpc.api.workflows import GetStepValue, ListSteps
 from tiflow.spec.model import Blob
 from tiflow.spec.steps import SIGNAL, WholeValue
-from tiflow.views.steps import outcome_with_result, step_not_found
+from tiflow.views.steps import WITHHELD, outcome_with_result, step_not_found
 
 
 def encoded_result(client: AnyClient, id: str, uid: int, number: int) -> bytes:
@@ -21,6 +21,8 @@ def encoded_result(client: AnyClient, id: str, uid: int, number: int) -> bytes:
     if not page.steps or page.steps[0].spec.number != number:
         raise step_not_found(number, id)
     data = outcome_with_result(page.steps[0], id).data
+    if isinstance(data, Blob) and data.sha256 == WITHHELD:
+        raise PermissionDenied("loading the unmasked result of a step requires the role caller; pass pickles=False")
     if isinstance(data, Blob):
         project = services.masters.call(GetJob(id, uid=uid)).project
         return bytes(services.blobs.read(project, data))

@@ -93,14 +93,10 @@ class RepairService:
 
         show_values = payloads.task_spec_of(state, job).show_values
         read = partial(step_page, capture(state, job), request.filter, request.start, request.limit)
-        page = await offload(partial(read, sees_input=sees_input))
-        return replace(
-            page,
-            steps=shown_steps(page.steps, caller.principal),
-            input=run_input,
-            now_ms=job.ended_at_ms or self._context.proposer.wall_ms(),
-            show_values=show_values,
+        page = await offload(
+            lambda: shown_steps(replace(read(sees_input=sees_input), show_values=show_values), caller.principal)
         )
+        return replace(page, input=run_input, now_ms=job.ended_at_ms or self._context.proposer.wall_ms())
 
     # ---- retries
 

@@ -2,7 +2,8 @@
 
 Viewers do not see a job's input: its environment, items, arguments, config and signals. The same goes for the values
 of its checkpoints. They see an exception only as redacted text, because its pickle may hold anything, such as a
-request with a password. The role `caller` sees all of this except the environment and the config.
+request with a password. For the same reason, they get no stored result of a step. The role `caller` sees all of this
+except the environment and the config.
 """
 
 from msgspec import msgpack
@@ -12,12 +13,12 @@ from tiflow.errors import MASK, PermissionDenied, redact
 from tiflow.python import previews
 from tiflow.security.principal import CALLER, SUBMITTER, Principal
 from tiflow.spec.follow_ups import changed
-from tiflow.spec.model import NO_APP, Command, JobSpec, Python, TaskSpec, Work
-from tiflow.spec.steps import CONTINUE, SIGNAL, RecordedStep
+from tiflow.spec.model import NO_APP, Blob, Command, JobSpec, Python, TaskSpec, Work
+from tiflow.spec.steps import CONTINUE, SIGNAL, RecordedStep, StepPage
 from tiflow.views.apps import Comparison
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo, JobUpdate, LimitInfo, TaskInfo
-from tiflow.views.steps import as_result
+from tiflow.views.steps import WITHHELD, as_result, step_result
 
 _EMPTY_EXCEPTION = msgpack.encode(b"")  #: clients raise a RemoteError with the error of the row
 
@@ -83,18 +84,23 @@ def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:
     return replace(update, rows=tuple(rows))
 
 
-def shown_steps(steps: tuple[RecordedStep, ...], principal: Principal) -> tuple[RecordedStep, ...]:
-    """Hide signal values and arguments from viewers. The digests are hidden too, as they could confirm a guess."""
+def shown_steps(page: StepPage, principal: Principal) -> StepPage:
+    """Hide signal values and arguments from viewers, and give them only previews of results. The digests are hidden
+    too, as they could confirm a guess."""
     if principal.has_role(CALLER):
-        return steps
-    return tuple(map(_without_input, steps))
+        return page
+    return replace(page, steps=tuple(_without_values(step, show_values=page.show_values) for step in page.steps))
 
 
-def _without_input(step: RecordedStep) -> RecordedStep:
+def _without_values(step: RecordedStep, *, show_values: bool) -> RecordedStep:
     outcome = step.outcome
     if outcome and (outcome.error or step.spec.kind in (SIGNAL, CONTINUE)):
         trace = previews.raw_traceback(as_result(outcome)) if outcome.error else ""
         outcome = replace(outcome, data=b"", text=trace)
+    elif outcome and outcome.data:
+        size_bytes = outcome.data.size_bytes if isinstance(outcome.data, Blob) else len(outcome.data)
+        preview = step_result(step, show_values=show_values)
+        outcome = replace(outcome, data=Blob(WITHHELD, size_bytes), text=preview)
     arguments = step.spec.arguments and ""  # None stays, because it also hides the result
     spec = replace(step.spec, digest=0, argument_digests=b"", arguments=arguments)
     return replace(step, spec=spec, outcome=outcome)
