@@ -7,7 +7,7 @@ import math
 
 from msgspec import Struct
 
-from tiflow.exec.agent import calls_per_worker
+from tiflow.exec.agent import loading
 from tiflow.exec.agent.actions import Action, Skip, Stage
 from tiflow.exec.agent.calls_per_worker import STARTED_AFTER_S
 from tiflow.exec.agent.leases import Lease
@@ -85,10 +85,8 @@ class SlotBatch(Struct):
 
     @property
     def timeout_s(self) -> float:
-        timeout_s = self.lease.assignment.spec.timeout_ms / 1_000
-        if timeout_s and self.stage is Stage.LOADING:
-            return max(timeout_s, calls_per_worker.LOAD_S_MAX)
-        return timeout_s
+        spec = self.lease.assignment.spec
+        return loading.limit_s(spec) if self.stage is Stage.LOADING else spec.timeout_ms / 1_000
 
     @property
     def timeout_at(self) -> float:

@@ -38,6 +38,7 @@ class Lease(Struct):
     is_outdated: bool = False  #: whether it was recalled or has expired, so that only its running tasks stay here
     awaits_trial: bool = False  #: whether its waiting tasks get no slot until `Leases.end_trial`
     trials: int = 0
+    has_hung: bool = False  #: whether its newest trial follows a task that has exceeded the time limit for loading
     #: for a function with `batch_size`, by index: the smaller size for each call whose batch has crashed its process
     batch_sizes: dict[int, int] = {}
 
@@ -110,7 +111,7 @@ class Leases:
             self._queue.ended(fence, start, stop, TaskEnd(cause, error=error, final=final))
         self._remove(lease)
 
-    def await_trial(self, lease: Lease) -> bool:
+    def await_trial(self, lease: Lease, *, has_hung: bool = False) -> bool:
         """Hold the waiting tasks of a lease until a trial shows whether this machine can load their version.
 
         Return False instead if the code is not deployed, or the lease is ending or has used up its trials."""
@@ -118,7 +119,7 @@ class Leases:
             return True
         if lease.assignment.deployed_code is None or lease.trials >= TRIALS_MAX or lease.ending:
             return False
-        lease.awaits_trial = True
+        lease.awaits_trial, lease.has_hung = True, has_hung
         lease.trials += 1
         self._update_lane(lease)
         self.untried.append(lease.assignment)

@@ -525,6 +525,8 @@ class LeaderSession:
         beat.apps.extend(self._runner.ready_apps.take_report())
         if self._runner.trials.is_unreported:
             beat.load_failures.CopyFrom(self._runner.trials.take_report())
+        if self._runner.slow_imports.found:
+            beat.slow_imports.update(self._runner.slow_imports.found)
         preparing = self._runner.preparer.activities() | self._runner.start_gate.activities()
         if preparing:
             beat.preparing.update(preparing)

@@ -21,7 +21,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.base.files import memory_file
-from tiflow.exec.agent import calls_per_worker
+from tiflow.exec.agent import loading
 from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import logs
@@ -103,7 +103,7 @@ class ServerProcess:
     @property
     def hangs(self) -> bool:
         if self.is_loading:
-            return now() > self.started_s + calls_per_worker.LOAD_S_MAX
+            return now() > self.started_s + loading.LOAD_S_MAX
         return bool(self.late_workers(FORK_S_MAX))
 
     @property
@@ -336,8 +336,10 @@ class ForkServers:
             elif server.kill_at_s <= now():
                 self._context.supervisor.release_child(server.token)
             elif server.hangs:
-                self._give_up(server, "the fork server did not respond in time", calls_per_worker.LOAD_S_MAX)
-                server.kill_at_s = now()
+                self._give_up(server, "the fork server did not respond in time", loading.LOAD_S_MAX)
+                # The calls that wait for its imports would begin them anew, and so wait for twice their limit.
+                if not (server.is_loading and server.workers and loading.is_limited(server.assignment.spec)):
+                    server.kill_at_s = now()
 
     async def end_unused(self) -> None:
         """Let the servers without workers exit, and wait until they have exited or their grace period has passed."""

@@ -195,9 +195,7 @@ class PythonDriver(Driver[WorkerProcess]):
         if is_shared:  # a thread of an earlier task may be to blame, so the death must not count as a failure
             cause = Cause.EXECUTOR_FAULT
             error = cut(f"{error} (threads of earlier calls were still running)")
-        was_loading = running == worker.batches.next_index and not (
-            worker.memory.has_loaded or worker.batches.is_damaged
-        )
+        was_loading = running == worker.batches.next_index and worker.was_loading and not worker.batches.is_damaged
         is_taken_back = was_loading and self._agent.not_loaded(run.slot, run.number)
         if running is not None and not is_taken_back:
             await self._collect_files(worker, run, running)

@@ -29,6 +29,7 @@ from tiflow.exec.run.driver_set import DriverSet
 from tiflow.exec.run.durable_results import ResultCopies
 from tiflow.exec.run.process_leases import ProcessLeases
 from tiflow.exec.run.ready_apps import ReadyApps
+from tiflow.exec.run.slow_imports import SlowImports
 from tiflow.exec.run.start_gate import StartGate
 from tiflow.exec.run.version_trials import VersionTrials
 from tiflow.exec.supervisor.protocol import (
@@ -63,6 +64,7 @@ class AgentRunner:
         self.preparer = Preparer(context, self.perform, self._assignments_in_use, self.start_gate.secure)
         self.ready_apps = ReadyApps(context, self.preparer, self.workers)
         self.trials = VersionTrials(context, self.preparer, self.workers, self.perform)
+        self.slow_imports = SlowImports(context, self.workers)
         self._result_copies = ResultCopies(context, self.perform, self.preparer.blobs.holder, self.workers.step_calls)
 
         self._kill_reasons: dict[str, str] = {}  #: token → why the attempt was killed for exceeding a limit

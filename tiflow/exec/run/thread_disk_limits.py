@@ -47,6 +47,7 @@ class LimitEnforcer:
         while True:
             await next_round(CHECK_S)
             self._runner.workers.trim()
+            self._runner.slow_imports.check()
             if self._attempts():
                 await self._check_threads(self._attempts())
             await self._check_files()

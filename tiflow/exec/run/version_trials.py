@@ -19,7 +19,7 @@ import structlog
 
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import InvalidArgument, OutcomeUnknown, TiflowError, Unavailable
-from tiflow.exec.agent import calls_per_worker
+from tiflow.exec.agent import loading
 from tiflow.exec.agent.actions import Action, Assignment, Perform, Run
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
@@ -53,12 +53,12 @@ class _TrialProcess(WorkerProcess):
         while not self.death and (until_exit or not self.batches.are_done) and now() < until_s:
             await next_round(CHECK_S)
 
-    def failure(self) -> str:
+    def failure(self, limit_s: float) -> str:
         """Return why the process has not loaded its code; "" if it has."""
         if self.death:
             self.note_exit()
         if not self.memory.look_for_ends():
-            return self.death or f"its imports have not ended within {calls_per_worker.LOAD_S_MAX:g} s"
+            return self.death or f"its imports have not ended within {limit_s:g} s"
         try:
             (end,) = self.memory.take_ends(1, is_durable=True)
         except DamagedMemory as error:
@@ -109,7 +109,10 @@ class VersionTrials:
         while leases := self._waiting[release]:
             self._waiting[release] = {}
             targets = tuple(set(leases.values()))[:TARGETS_MAX]
-            error = await self._try(release, targets, max(leases))
+            # The waiting calls keep their slots, so after a hang they do not wait for the whole limit again.
+            held = filter(None, map(self._context.agent.leases.by_fence.get, leases))
+            limit_s = loading.SLOW_S if any(lease.has_hung for lease in held) else loading.LOAD_S_MAX
+            error = await self._try(release, targets, max(leases), limit_s)
             self._note(release, error)
             for fence in leases:
                 self._settle(fence, has_loaded=not error)
@@ -125,7 +128,7 @@ class VersionTrials:
         while release in self._errors:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
-            self._note(release, await self._try(release, targets, 0))
+            self._note(release, await self._try(release, targets, 0, loading.LOAD_S_MAX))
 
     def _note(self, release: Release, error: str) -> None:
         if error == self._errors.get(release, ""):
@@ -150,12 +153,12 @@ class VersionTrials:
 
     # ---- one trial
 
-    async def _try(self, release: Release, targets: tuple[str, ...], fence: int) -> str:
+    async def _try(self, release: Release, targets: tuple[str, ...], fence: int, limit_s: float) -> str:
         """Run a trial of the functions `targets`, and return its error; "" if they load or the leader declines it."""
         request = GetTrial(self._context.uid, *release, targets, fence)
         while True:
             try:
-                return cut(await self._prepare_and_load(request))
+                return cut(await self._prepare_and_load(request, limit_s))
             except (Unavailable, OutcomeUnknown):  # an outage says nothing about this machine
                 await asyncio.sleep(PAUSE_S_MIN)
             except TiflowError as error:
@@ -166,7 +169,7 @@ class VersionTrials:
             finally:
                 self.in_use.pop(release, None)
 
-    async def _prepare_and_load(self, request: GetTrial) -> str:
+    async def _prepare_and_load(self, request: GetTrial, limit_s: float) -> str:
         encoded = await self._context.masters.call(request)
         if encoded is None:
             return ""
@@ -181,10 +184,10 @@ class VersionTrials:
         await self._context.supervisor.wait_for_lease()
         process = self._start(assignment)
         try:
-            await process.wait(calls_per_worker.LOAD_S_MAX)
+            await process.wait(limit_s)
             if process.death and now() >= self._context.agent.executor_lease.until:
                 raise Unavailable("the executor's lease has ended")
-            failure = process.failure()
+            failure = process.failure(limit_s)
             with suppress(OSError):  # it has died
                 process.sock.shutdown(socket.SHUT_WR)
             await process.wait(process.grace_s, until_exit=True)

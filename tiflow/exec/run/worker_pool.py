@@ -27,7 +27,7 @@ from typing import NamedTuple, Protocol
 import structlog
 from msgspec.structs import replace
 
-from tiflow.exec.agent import calls_per_worker
+from tiflow.exec.agent import loading
 from tiflow.exec.agent.actions import Assignment, Perform, Run
 from tiflow.exec.agent.gpu_choice import Share, Warm
 from tiflow.exec.context import ExecutorContext
@@ -148,7 +148,7 @@ class WorkerPool:
         if run is None or not process.withdraw():
             return False
         del self.importing[process], self.busy[run.slot]
-        self.warming[process] = now() + calls_per_worker.LOAD_S_MAX
+        self.warming[process] = now() + loading.LOAD_S_MAX
         return True
 
     def warming_for(self, assignment: Assignment) -> set[WorkerProcess]:

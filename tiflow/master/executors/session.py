@@ -43,6 +43,7 @@ class Session:
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.full_projects: list[str] = []  #: see `exec.data.disk_space`
         self.load_failures: dict[tuple[str, str], str] = {}  #: the errors, by the key of each `Release`
+        self.slow_imports: dict[str, str] = {}  #: see `pb.Heartbeat`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
         self.apps: dict[str, list[str]] = {}  #: the functions of each `pb.AppInUse`; see `leader.warm_ups`
@@ -93,6 +94,9 @@ class Session:
         if beat.HasField("load_failures"):
             failures = beat.load_failures.versions[:LOAD_FAILURES_MAX]
             self.load_failures = {(one.app, one.version): one.error[:ERROR_CHARS_MAX] for one in failures}
+        if self.slow_imports or beat.slow_imports:
+            slow = islice(beat.slow_imports.items(), LOAD_FAILURES_MAX)
+            self.slow_imports = {name[:ERROR_CHARS_MAX]: project[:ERROR_CHARS_MAX] for name, project in slow}
         if beat.HasField("usage"):
             self.usage = Sample(beat.usage)
         if self.preparing or beat.preparing:

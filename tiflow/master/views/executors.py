@@ -104,7 +104,17 @@ def trouble_of(state: State, executor: Executor, session: Session | None, now_ms
         fault = _fault_text(state.faults[executor.name])
         return f"gets only the tasks that no other executor can run, for {left_ms // 1_000} s: {fault}"
     trouble = session.unhealthy or session.stuck or _load_failures(state, session, viewer)
-    return trouble or _repeated_losses(state, executor, now_ms)
+    return trouble or _slow_imports(session, viewer) or _repeated_losses(state, executor, now_ms)
+
+
+def _slow_imports(session: Session, viewer: Principal) -> str:
+    names = sorted(name for name, project in session.slow_imports.items() if viewer.sees(project))
+    if not names:
+        return ""
+    return (
+        f"has been loading {' and '.join(names[:LOAD_FAILURES_SHOWN])} for more than a minute; check what the "
+        "imports and `setup` wait for on this machine"
+    )
 
 
 def _load_failures(state: State, session: Session, viewer: Principal) -> str:

@@ -25,7 +25,7 @@ def ask(start_ups, version, project="web"):
     """Ask as a new process. Return the list that receives its replies."""
     replies = []
     spec = TaskSpec(Python("a:b", program=Program(version)))
-    start_ups.ask(replies.append, SimpleNamespace(project=project, spec=spec))
+    start_ups.ask(replies.append, SimpleNamespace(project=project, spec=spec), "w1")
     return replies
 
 

@@ -8,7 +8,7 @@ For example, a canceled task may catch the signal and return half a result, and 
 
 from msgspec.structs import replace
 
-from tiflow.exec.agent.actions import Action
+from tiflow.exec.agent.actions import Action, Stage
 from tiflow.exec.agent.batch_size import TaskSpeeds, speed_key
 from tiflow.exec.agent.batches import SlotBatch
 from tiflow.exec.agent.decisions.prefetch import Prefetch
@@ -100,7 +100,8 @@ class Outcomes:
         """After a failed or hung import, let a batch's remaining tasks wait for a trial, which shows whether this
         machine is to blame. Return False if there is no trial, so that the task's outcome must be reported."""
         is_stopped = bool(batch.reason) and batch.timeout is None
-        if is_stopped or batch.next >= batch.stop or not self._leases.await_trial(batch.lease):
+        has_hung = batch.timeout is not None and batch.stage is Stage.LOADING
+        if is_stopped or batch.next >= batch.stop or not self._leases.await_trial(batch.lease, has_hung=has_hung):
             return False
         self._requeue.put_back(batch, batch.next)
         return True

@@ -67,7 +67,8 @@ class SharedOutcomes:
         if batch is None:
             return []
         actions: list[Action] = []
-        if end.is_unloaded and call.reason in ("", "timeout") and self._leases.await_trial(batch.lease):
+        needs_trial = end.is_unloaded and call.reason in ("", "timeout")
+        if needs_trial and self._leases.await_trial(batch.lease, has_hung=bool(call.reason)):
             self._requeue.put_back(batch, call.index)
         elif verdict is not None:
             self._reporting.ended(batch, verdict)

@@ -6,6 +6,7 @@ A task that takes longer than expected ends its batch. The tasks behind it wait 
 from collections.abc import Mapping
 from typing import TypeAlias
 
+from tiflow.exec.agent import loading
 from tiflow.exec.agent.actions import Action, Stage
 from tiflow.exec.agent.batches import SlotBatch, Timeout
 from tiflow.exec.agent.calls_per_worker import silence_error
@@ -118,10 +119,9 @@ class Timeouts:
         is_silent = spec.heartbeat_ms and self._is_silent(batch, now)
         # the time limit counts from the start of the task, not of its worker process
         if batch.seen and batch.timeout_s and now >= batch.timeout_at:
-            error = f"timed out after {batch.timeout_s:g} s"
             if batch.stage is Stage.LOADING:
-                error += " while its code was being imported"
-            return error
+                return loading.error(batch.timeout_s)
+            return f"timed out after {batch.timeout_s:g} s"
         if is_silent:
             return silence_error(spec)
         return ""

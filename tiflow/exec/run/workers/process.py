@@ -98,6 +98,7 @@ class WorkerProcess:
         #: Whether the process was sent a signal, or is exiting. It then gets no further batch, even if its task has
         #: ended in time: the signal may still be on its way, and would hit a task that nobody has stopped.
         self.stopping = False
+        self.has_hung_start_up = False  #: whether it was killed in the start-up of its version; see `StartUps`
         self._context = context
         self._start_ups = start_ups
         self._on_ends = partial(on_ends, self)
@@ -195,6 +196,12 @@ class WorkerProcess:
         """For an exited process: whether it ended by itself on the way from its fork server. No task is to blame."""
         return bool(self.server) and not (self.memory.has_started or self.stopping)
 
+    @property
+    def was_loading(self) -> bool:
+        """For an exited process: whether it had not begun its task, because the task's code was still loading."""
+        is_stopped_in_import = self.stopping and self.memory.stage is Stage.LOADING
+        return not self.memory.has_loaded or is_stopped_in_import or self.has_hung_start_up
+
     def end_batch(self) -> None:
         assert self.reuse.assignment is not None
         spec = self.reuse.assignment.spec
@@ -231,7 +238,7 @@ class WorkerProcess:
             asyncio.get_running_loop().remove_reader(self.sock)
         elif not (self.requests.received or ASK in data):
             if data[-1:] == START_UP and self.run is not None:
-                self._start_ups.ask(self._socket.send, self.run.assignment)
+                self._start_ups.ask(self._socket.send, self.run.assignment, self.token)
             self._on_ends()
         elif self.requests.receive(data):
             self._on_ends()
