@@ -26,6 +26,7 @@ from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
+from tiflow.exec.agent import loading
 from tiflow.exec.agent.actions import Action, Assignment, Cancel, Kill, Recall, Run, call_id
 from tiflow.exec.agent.contact import Contact
 from tiflow.exec.agent.deadlines import Deadlines
@@ -37,8 +38,6 @@ from tiflow.spec.failures import CLEARING_STOPS, cut
 from tiflow.spec.model import TaskSpec
 
 STARTED_AFTER_S = 0.05  #: a task that runs this long is reported as started; a shorter task only as ended
-#: The time limit for loading a task that has a shorter timeout. Without it, an import could hang forever.
-LOAD_S_MAX = 600.0
 TICK_S = 0.02  #: minimum interval between two checks of the times, so that calls share their reports
 HUNG_TICK_S = 0.2  #: the same while a kill waits for other calls
 GRACE_S_MIN = 0.5  #: even with `grace=0`, a call has time to be canceled, which saves the other calls
@@ -120,6 +119,7 @@ class SharedProcess:
         self._deadlines = Deadlines()  #: the `due_at` of each call, by id
         self._is_killed = False
         self._was_loading = False
+        self._has_hung = False  #: whether it is killed because it has exceeded the time limit for loading
         self._calls_total = 0
         self._has_batches = False
         self._batch: dict[int, SentCall] = {}  #: the calls for which a function with `batch_size` runs, by id
@@ -132,6 +132,11 @@ class SharedProcess:
         if self._is_killed:
             return False
         return bool(self._hung or (self.has_threads and self._ending))
+
+    @property
+    def loading_call(self) -> SentCall | None:
+        """The oldest call, if the process was still loading it at the last tick."""
+        return next(iter(self.calls.values()), None) if self._was_loading else None
 
     def add(self, run: Run, now: float) -> None:
         of_lease = self.by_fence.setdefault(run.assignment.fence, {})
@@ -297,6 +302,10 @@ class SharedProcess:
         `is_loading` means that no call has begun, because the process is still loading its first one."""
         if now < self.tick_at:
             return []
+        first = self.loading_call if is_loading else None
+        if first and loading.is_limited(first.assignment.spec) and now >= first.sent_at + loading.LOAD_S_MAX:
+            self._has_hung, self.tick_at = True, math.inf
+            return self.stop(self.calls.values(), "timeout", "timeout", now, at_once=True)
         if is_loading or self._was_loading:
             self._postpone_calls(now)
         self._was_loading = is_loading
@@ -348,7 +357,7 @@ class SharedProcess:
     def _postpone_calls(self, now: float) -> None:
         """Restart the time limits of calls whose process is still loading, for at most LOAD_S_MAX."""
         for call in self.calls.values():
-            if not call.reason and now < call.sent_at + LOAD_S_MAX:
+            if not call.reason and now < call.sent_at + loading.LOAD_S_MAX:
                 call.since, call.check_at = now, now + STARTED_AFTER_S
                 call.start_clocks(now)
                 self._schedule(call)
@@ -372,6 +381,8 @@ class SharedProcess:
         """Decide how to report a call whose process has died. Return None if its function had already failed."""
         if call.failure is not None:
             return None
+        if self._has_hung and call.reason == "timeout":
+            return end.overruled(Cause.HUNG, loading.error(loading.LOAD_S_MAX))
         if call.reason:
             return _stopped(call, end, Cause.HUNG)
         if self._calls_total == 1 and death.has_begun:

@@ -308,7 +308,7 @@ class _Channel:
         if call.start_up_reply is None:
             call.start_up_reply = partial(self._answer_start_up, call.run.slot, id)
         self._context.agent.mark_transfer(call.run.slot, id, is_active=True)
-        self._start_ups.ask(call.start_up_reply, call.run.assignment)
+        self._start_ups.ask(call.start_up_reply, call.run.assignment, self.process.token)
 
     def _answer_start_up(self, slot: int, id: int, answer: bytes) -> None:
         if answer == IS_OVER:
@@ -384,7 +384,10 @@ class _Channel:
 
     def death(self, error: str) -> Death:
         memory = self.process.memory
-        return Death(error, has_begun=memory.newest_shared_batch == self._newest, has_loaded=memory.has_loaded)
+        has_loaded = not self.process.was_loading
+        if self.process.has_hung_start_up:  # a call that does not wait for the start-up may have begun
+            has_loaded = not all(call.start_up_reply for call in self.calls.values())
+        return Death(error, has_begun=memory.newest_shared_batch == self._newest, has_loaded=has_loaded)
 
     def close(self) -> None:
         """Give the socket back to the process."""

@@ -30,7 +30,7 @@ from msgspec import msgpack
 
 from tiflow.base.task_variables import CALL_TOKEN, call_variables
 from tiflow.errors import TaskStopped
-from tiflow.exec.agent.actions import call_id
+from tiflow.exec.agent.actions import Stage, call_id
 from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
 from tiflow.exec.worker.collector import Collector, check_spec, size_of_retry
@@ -164,6 +164,8 @@ class SharedWorker:
             worker.start_batch(batch, is_new_template=True)
             worker.meter.begin()
         worker.functions.check_code(batch)
+        if not self.calls:  # a warm process may still lack the module of this function
+            worker.memory.enter_stage(Stage.LOADING)
         calls = []
         for index in range(batch.start, batch.stop):
             if worker.takes_calls():

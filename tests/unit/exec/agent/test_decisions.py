@@ -32,7 +32,7 @@ from tiflow.exec.agent.local_steps import STEP_CHECK_S, STEP_GRACE_S, TimedStep
 from tiflow.exec.agent.report_queue import PendingReport
 from tiflow.exec.ends import TaskEnd
 from tiflow.spec.causes import Cause
-from tiflow.spec.model import Command, KeptResult, Python, TaskSpec
+from tiflow.spec.model import CURRENT_RULES, FIRST_RULES, Command, KeptResult, Python, TaskSpec
 
 PYTHON = Python("m:f")
 COMMAND = Command(("true",))
@@ -225,6 +225,20 @@ def test_a_task_with_a_timeout_cannot_hang_before_its_function(stage, limit_s, e
     agent.worker_died(0, run.number, 0, TaskEnd(Cause.CRASHED, error="killed"), limit_s)
 
     assert [report.error for report in agent.report_queue.take().reports] == [error]
+
+
+@pytest.mark.parametrize("worker", ["", "shared"])
+@pytest.mark.parametrize("timeout_ms", [0, 2_000, 3_600_000])
+@pytest.mark.parametrize("rules", [FIRST_RULES, CURRENT_RULES])
+def test_loading_takes_at_most_ten_minutes_unless_stored_code_may_rely_on_more(worker, timeout_ms, rules):
+    agent, task = leased(until=1e6), assignment(1, 1, timeout_ms=timeout_ms, worker=worker)
+    (run,) = agent.assign([replace(task, spec=replace(task.spec, work=Python("a:b", rules=rules)))], 0.0)
+    positions = {} if worker else {run.slot: (run.number, 0, 0.0)}
+
+    stops = (now for now in range(1, 700) if agent.tick(positions, now, {run.slot: Stage.LOADING}))
+
+    is_stopped = rules == CURRENT_RULES or timeout_ms == 2_000
+    assert next(stops, None) in ((600, 601) if is_stopped else (None,))
 
 
 @pytest.mark.parametrize("worker", ["", "shared"])
