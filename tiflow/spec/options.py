@@ -286,7 +286,8 @@ class BatchOptions(TypedDict, total=False):
     """The options that only the decorator `tiflow.task` takes, because they change what its function receives."""
 
     #: Joins up to this many calls into one call of the function, which takes a list of items, and returns a list with
-    #: one result for each item. Callers pass one item, and each call has its own result. The maximum is 2,000. See
+    #: one result for each item, or None. Callers pass one item, and each call has its own result. Only calls with
+    #: equal `headers` share a batch. The maximum is 2,000. See
     #: [Process items in batches](../guides/batches.md).
     batch_size: int
     #: How long a call waits for further calls before a batch begins that is not full, as a duration. The default is

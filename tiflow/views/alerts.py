@@ -30,7 +30,7 @@ STEPS_ARE_LOST = "its steps were lost in a rebuild, so `tiflow job resume` repea
 #: for each problem state: the verb, the command that shows one problem, and the command that lists them all
 _PROBLEMS = {
     "gone": ("is gone", "executor get", "executor list"),
-    "unhealthy": ("is unhealthy", "executor get", "executor list"),
+    "unhealthy": ("has a problem", "executor get", "executor list"),
     "full": ("is full", "job list --project", "project list"),
     "blocked": ("cannot start", "schedule get", "schedule list"),
     "skipped": ("has skipped a time", "schedule get", "schedule list"),

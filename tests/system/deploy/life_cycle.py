@@ -110,7 +110,7 @@ class Site:
         self._pager.allow(f"the disk of executor {leader.address}-10241 is nearly full")
         self._pager.wait_for(
             f"the disk of master {leader.address}:10240 is",
-            f"executor {leader.address}-10241 is unhealthy",
+            f"executor {leader.address}-10241 has a problem",
         )
         self._customers.wait_for_more()
 

@@ -105,6 +105,6 @@ def test_an_executor_that_keeps_falling_silent_needs_attention(new_cluster: Call
         eventually(fall_silent, within_s=120)  # a stall of the master would excuse a silence
 
         eventually(
-            lambda: "executor e1 is unhealthy: keeps losing its lease" in cluster.cli("status").stdout, within_s=60
+            lambda: "executor e1 has a problem: keeps losing its lease" in cluster.cli("status").stdout, within_s=60
         )
         job.cancel()

@@ -3,9 +3,8 @@
 Tests shorten the limit by a patch, so import this module and not its constants.
 """
 
-from tiflow.spec.model import FAILING_EXITS, Python, TaskSpec
+from tiflow.spec.model import LIMITED_LOADING, Python, TaskSpec
 
-LIMITED_LOADING = FAILING_EXITS  #: the first `Python.rules` with this limit
 LOAD_S_MAX = 600.0
 SLOW_S = 60.0  #: loading that takes longer is reported
 
