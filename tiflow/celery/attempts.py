@@ -13,6 +13,7 @@ from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError, WorkerLos
 from celery.utils.imports import symbol_by_name
 from celery.worker import state, strategy
 from kombu.serialization import prepare_accept_content
+from msgspec.structs import replace
 
 from tiflow.celery import remote_control, sending
 from tiflow.celery.messages import Message
@@ -20,9 +21,10 @@ from tiflow.celery.pool import InlinePool
 from tiflow.celery.previews import result_preview
 from tiflow.celery.worker import CeleryWorker, report_failure
 from tiflow.errors import FailedPrecondition, ResourceExhausted, TaskStopped
-from tiflow.python import middleware
+from tiflow.python import middleware, running
 from tiflow.python.snooze import snoozes_in
-from tiflow.sdk.current import current
+from tiflow.sdk.current import CurrentAttempt, current
+from tiflow.spec.model import OWN_KEYS
 from tiflow.spec.published import CONTINUED_AS
 
 _request_class = cache(symbol_by_name)  #: Celery's consumer also looks up each name only once
@@ -45,6 +47,8 @@ def _run(worker: CeleryWorker, message: Message) -> str:
         if successor_id:
             _fail_quietly(Retry(f"the task has already continued as job {successor_id}"))
     pool = InlinePool(worker.app.conf.task_soft_time_limit)
+    if running.follows(OWN_KEYS):
+        message = _keep_key(message, attempt)
     with delivered(worker, message, attempt.job_id, is_repeat=is_repeat) as (request, origin):
         _log_received(request)
         may_be_revoked = message.may_be_revoked or is_repeat
@@ -71,6 +75,16 @@ def _run(worker: CeleryWorker, message: Message) -> str:
         report_failure(message.task, pool.error, attempt.job_id)
     middleware.skip_report(pool.error)
     raise pool.error
+
+
+def _keep_key(message: Message, attempt: CurrentAttempt) -> Message:
+    """A retry is a new job, but must not charge a card again. So it takes over the key of the task's first job."""
+    own_key = attempt.key
+    if not message.key:
+        return replace(message, key=own_key)
+    running.continued_keys[own_key] = message.key
+    running.at_end_of_task().callback(running.continued_keys.pop, own_key, None)
+    return message
 
 
 def _is_poll_of_chord(message: Message, error: BaseException) -> bool:
@@ -142,7 +156,7 @@ def delivered(
         task.backend.mark_as_failure(message.id, error, store_result=not task.ignore_result)
         raise
     _, _, canvas = received.payload
-    origin = sending.Origin(job_id, message.id, any((canvas or {}).values()))
+    origin = sending.Origin(job_id, message.id, any((canvas or {}).values()), message.task, message.key)
     try:
         with sending.sending_for(origin):
             yield request, origin

@@ -24,6 +24,7 @@ class Message(Struct, frozen=True):
     #: Whether its Celery id was known before it was sent, so that a `revoke` may have found no job to cancel.
     may_be_revoked: bool = False
     is_requeued: bool = False
+    key: str = ""  #: for a retry or a requeued message, the idempotency key of the task's first job
 
     @property
     def id(self) -> str:

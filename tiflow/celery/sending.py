@@ -31,6 +31,8 @@ class Origin:
     job_id: str
     celery_id: str = ""
     has_canvas: bool = False  #: whether its message contains successors
+    task: str = ""
+    key: str = ""  #: the idempotency key that its retries keep
     continued_as: str = ""  #: the id of the last job that this attempt has started with its own Celery id
     sent: Counter[str] = field(default_factory=Counter)
 
@@ -58,6 +60,8 @@ def publish(broker: Broker, message: Message, send: Callable[[Broker, Message, s
     if noted_identity != identity:  # an application may reuse the headers for another message
         job_id = _new_job_id(message, origin)
     may_be_revoked = origin is not None and (origin.has_canvas or origin.celery_id == message.id)
+    if origin is not None and (origin.celery_id, origin.task) == (message.id, message.task) and message.retries:
+        message = replace(message, key=origin.key)
     try:
         send(broker, replace(message, may_be_revoked=may_be_revoked), job_id)
     except BaseException:

@@ -215,6 +215,8 @@ unseen_stops: dict[tuple[int, int], Callable[[], None]] = {}
 #: By attempt number, key and fence, the plain call that has read the key of a running attempt, or `EARLIER_RUN`.
 key_readers: dict[object, object] = {}
 EARLIER_RUN = object()  #: a step that had the same key and other arguments before its workflow was retried
+#: By its own idempotency key, the key that a running job has taken over, because it is the retry of a Celery task.
+continued_keys: dict[str, str] = {}
 #: Set by a worker process, for the thread that runs the plain function of a task. Calls a function, unless
 #: a process of this version has begun to do so since the executor started. In that case, waits until that call has
 #: ended or its process has died. The time limit of the task begins afterwards.

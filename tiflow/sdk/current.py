@@ -46,7 +46,8 @@ class CurrentAttempt(AttemptRecord):
                     "ignore this call; start the caller as a workflow, in which each call has its own key, or pass "
                     'the outer key with a suffix as an argument, as in f"{tiflow.current().key}-{customer}"'
                 )
-        return super().key
+        key = super().key
+        return running.continued_keys.get(key, key)
 
     @property
     def checkpoint(self) -> Any:
