@@ -13,7 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
 from types import NoneType, UnionType
-from typing import Annotated, ForwardRef, Literal, NamedTuple, Union, get_args, get_origin, get_overloads
+from typing import Annotated, Any, ForwardRef, Literal, NamedTuple, Union, get_args, get_origin, get_overloads
 
 import click
 from django.conf import settings
@@ -39,6 +39,7 @@ def pages() -> dict[str, str]:
         "cli": cli_page,
         "settings": settings_page,
         "rest": rest_page,
+        "promises": promises_page,
     }
     generators |= {f"api/{name}": partial(api_page, subject) for name, subject in SUBJECTS.items()}
     return {f"{name}.md": "\n\n".join([NOTICE, *page()]) + "\n" for name, page in generators.items()}
@@ -496,6 +497,39 @@ def rest_page() -> Iterator[str]:
         "errors. [Start jobs from other languages](../guides/other-languages.md) has examples."
     )
     yield table(("Route", "Role", "Description", "Query", "Body"), rows)
+
+
+# ---- promises
+
+
+def promises_page() -> Iterator[str]:
+    sys.path.append(str(REPOSITORY))
+    import_module("tests.system.promises.test_promises")  # fills the rows
+    promises = import_module("tests.system.promises.table").PROMISES
+    ways = import_module("tests.system.promises.ways").WAYS
+
+    def cell(promise: Any, way: type) -> str:
+        if way in promise.refused:
+            return "refused"
+        return "n/a" if way in promise.left_out else "yes"
+
+    yield "# Promises in each way to run"
+    yield (
+        "Options, headers, logs and limits mean the same however tiflow runs your function. Where a way to run "
+        "cannot keep a promise, tiflow refuses the combination with an error. Each cell with *yes* or *refused* is a "
+        "test. A cell with *n/a* does not apply, for the reason given under [its promise](#promises)."
+    )
+    rows = [(promise.title, *(cell(promise, way) for way in ways)) for promise in promises]
+    yield table(("Promise", *(way.title for way in ways)), rows)
+    yield "## Ways to run"
+    yield table(("Way", "Description"), [(way.title, one_line(way.__doc__)) for way in ways])
+    yield "## Promises"
+    for promise in promises:
+        yield f"### {promise.title}"
+        yield one_line(promise.text)
+        notes = {way: f'Refused with "{message}".' for way, message in promise.refused.items()} | promise.left_out
+        if notes:
+            yield "\n".join(f"- **{way.title}:** {notes[way]}" for way in ways if way in notes)
 
 
 # ---- Markdown

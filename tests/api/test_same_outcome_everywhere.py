@@ -1,6 +1,7 @@
 """Every way to run a function has the same outcome, and the cluster reports the same state for it.
 
 Each test runs one scenario in all ways, and compares a table of what has happened with a single expectation.
+These are the ways in which a script can make a call. tests/system/promises has the ways in which tiflow runs one.
 """
 
 import json
@@ -139,15 +140,17 @@ def outcome_of(started: Started) -> object:
 )
 def test_all_ways_agree(cluster: Cluster, tmp_path: Path, name: str, function: str):
     scenario = SCENARIOS[name]
-    outcomes = {}
+    running = {}
     with tiflow.connect(cluster.master_addrs) as client:
         for way, start in WAYS.items():
             book = tmp_path / way
-            started = start(Call(client, function, scenario.options, [str(book), *scenario.actions]))
+            started = running[way] = start(Call(client, function, scenario.options, [str(book), *scenario.actions]))
             if name == "cancel":
                 eventually(partial(contract.read, book), within_s=WAIT_S)
                 started.cancel()
-            outcomes[way] = outcome_of(started)
+            if "timeout" not in scenario.options:  # calls that time out only wait, so they run side by side
+                outcome_of(started)
+        outcomes = {way: outcome_of(started) for way, started in running.items()}
 
     def same_for_all(value: object) -> dict[str, object]:
         return dict.fromkeys(WAYS, value)

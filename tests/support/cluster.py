@@ -387,9 +387,11 @@ class Cluster:
         data_dir: Path | None = None,
         labels: Mapping[str, str] | None = None,
         config: Config | None = None,
+        patch: str = "",
     ) -> None:
         """Start another executor. `config` replaces settings of `executor_config`."""
         self._add_executor(name, self._slots if slots is None else slots, data_dir, labels or {}, config)
+        self.patch(name, patch)
         self._processes[name].start()
 
     def join_executor(self, name: str, token_file: Path, *options: str) -> None:
