@@ -37,6 +37,7 @@ def idle_runner() -> Any:
         start_gate=SimpleNamespace(activities=dict),
         ready_apps=Mock(take_report=list),
         trials=VersionTrials(Mock(), Mock(), Mock(), Mock()),
+        slow_imports=SimpleNamespace(found={}),
         perform=lambda _: None,
         drivers=Mock(sandboxes=list),
         on_change=None,

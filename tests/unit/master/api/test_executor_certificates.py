@@ -53,7 +53,7 @@ def test_the_key_of_a_replaced_machine_is_useless(cluster: Cluster, has_successo
 
 def test_an_executor_that_keeps_losing_its_lease_is_in_trouble_although_its_tasks_succeed(cluster: Cluster):
     def trouble() -> str:
-        session = Mock(unhealthy="", stuck="", load_failures={})
+        session = Mock(unhealthy="", stuck="", load_failures={}, slow_imports={})
         return trouble_of(cluster.state, cluster.state.executors["e0"], session, cluster.now_ms, Mock())
 
     cluster.join()
