@@ -7,8 +7,8 @@ Install it in callers and in worker processes, after you have configured your tr
     tiflow.use(tiflow.opentelemetry.Tracing())
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 
 from opentelemetry import context, propagate, trace
 
@@ -25,7 +25,7 @@ class Tracing(tiflow.Middleware):
 
     The spans follow OpenTelemetry's semantic conventions for messaging, in which a function is a destination. The
     steps of a workflow and of its children belong to the span that has started the workflow. A batch
-    has a span of its own, with links to the spans that have sent its calls.
+    has a span of its own, with links to the spans of its calls.
 
     Args:
         tracer_provider: By default, the global provider.
@@ -48,17 +48,26 @@ class Tracing(tiflow.Middleware):
         attributes |= {"messaging.message.id": current.job_id, "tiflow.attempt": current.attempt}
         if current.step:
             attributes["tiflow.step"] = current.step
-        callers = (trace.get_current_span(propagate.extract(one)).get_span_context() for one in attempt.batch)
-        links = [trace.Link(caller) for caller in callers if caller.is_valid]
-        if attempt.batch:  # it belongs to no single trace
-            attributes = _attributes(attempt.name, "process", "process")
-            attributes["messaging.batch.message_count"] = len(attempt.batch)
-        token = context.attach(propagate.extract(attempt.headers))  # this includes the caller's baggage
+        with ExitStack() as stack:
+            links = []
+            if attempt.batch:  # it belongs to no single trace, so each caller's trace gets a span of its own
+                attributes = _attributes(attempt.name, "process", "process")
+                for call in attempt.batch:
+                    span = stack.enter_context(self._process(call, attributes))
+                    links.append(trace.Link(span.get_span_context()))
+                attributes["messaging.batch.message_count"] = len(attempt.batch)
+            yield from _noting_errors(stack.enter_context(self._process(attempt, attributes, links)))
+
+    @contextmanager
+    def _process(
+        self, call: IncomingCall, attributes: dict[str, str | int], links: Sequence[trace.Link] = ()
+    ) -> Iterator[trace.Span]:
+        token = context.attach(propagate.extract(call.headers))  # this includes the caller's baggage
         try:
             with self._tracer.start_as_current_span(
-                f"process {attempt.name}", kind=trace.SpanKind.CONSUMER, attributes=attributes, links=links
+                f"process {call.name}", kind=trace.SpanKind.CONSUMER, attributes=attributes, links=links
             ) as span:
-                yield from _noting_errors(span)
+                yield span
         finally:
             context.detach(token)
 

@@ -99,7 +99,7 @@ class CeleryWorker:
             return
         with self._preparing:
             if self._initialized_pid != pid:
-                self._initialize_process(pid)
+                running.as_loading(partial(self._initialize_process, pid))
         if signals.worker_ready.receivers:
             running.once_per_version(partial(_send_before_task, signals.worker_ready, self))
         self._ready_pid = pid

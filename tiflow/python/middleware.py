@@ -8,7 +8,6 @@ import inspect
 import logging
 import os
 import traceback
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -19,7 +18,7 @@ from contextlib import (
     nullcontext,
     suppress,
 )
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from types import MethodType
 from typing import Any, Self, TypeVar
@@ -33,7 +32,7 @@ from tiflow.python import running
 from tiflow.python.runner import Arguments, Function, layers, name_of
 from tiflow.python.snooze import snoozes_in
 from tiflow.spec.failures import Retry, cause_of, describe, is_retried
-from tiflow.spec.model import RetryPolicy
+from tiflow.spec.model import SURROUNDED_BATCHES, RetryPolicy
 
 F = TypeVar("F")
 
@@ -45,6 +44,12 @@ _CONTEXT = "_tiflow_context"
 _REPORTED = "_tiflow_reported"  #: see `skip_report`
 _FINAL = "_tiflow_final"  #: see `forbid_retry`
 CORRELATION_HEADERS = frozenset({"traceparent", "tracestate", "sentry-trace", "request-id", "x-request-id"})
+#: set for a call whose middleware must surround its batch instead; see `is_deferred`
+_deferred = ContextVar("middleware_is_deferred", default=False)
+_IN_BATCH = (
+    "tiflow: middleware surrounds a whole batch, so `attempt.args` has a list, and `attempt.headers` has no request "
+    "id; `attempt.batch` has each call"
+)
 
 
 @dataclass
@@ -84,8 +89,9 @@ class IncomingCall:
         kwargs: Its keyword arguments.
         headers: The headers that its caller has set. A step has the headers of its workflow.
         result: What the task has returned. It is None until then.
-        batch: The headers of each call, if this is a whole batch; see `Middleware.correlation_headers`. Then `args`
-            has the list of items, and `headers` lacks the correlation headers. Otherwise it is empty.
+        batch: For a function with `batch_size`, each call of the batch, with its item and its own headers. Then
+            `args` has the list of items, and `headers` lacks the `Middleware.correlation_headers`. Otherwise it is
+            empty.
     """
 
     name: str
@@ -93,7 +99,7 @@ class IncomingCall:
     kwargs: Mapping[str, Any]
     headers: Mapping[str, str]
     result: Any = None
-    batch: Sequence[Mapping[str, str]] = ()
+    batch: Sequence["IncomingCall"] = ()
 
 
 class Middleware:
@@ -118,8 +124,7 @@ class Middleware:
 
     #: The names of headers that only identify a call. Calls of a function with `batch_size` share a batch only if all
     #: their other headers are equal. `traceparent`, `tracestate`, `sentry-trace`, `request-id`, `x-request-id` and
-    #: Sentry's `baggage` always count as such headers. If a call of a batch has one, middleware surrounds the whole
-    #: batch once more, without these headers, and the function sees the context variables of that run.
+    #: Sentry's `baggage` always count as such headers.
     correlation_headers: Collection[str] = ()
 
     def before_call(self, call: OutgoingCall) -> None:
@@ -133,7 +138,7 @@ class Middleware:
 
         The context manager sees the task's exception, including the `TaskStopped` of a timeout. It can raise another
         exception, such as `Retry`, but it cannot turn a failure into a success. The function of a workflow is not
-        surrounded, because it is replayed.
+        surrounded, because it is replayed. A function with `batch_size` is surrounded once for each batch.
         """
         return nullcontext()
 
@@ -256,29 +261,66 @@ def own_headers() -> dict[str, str]:
     return headers
 
 
+def _correlation_headers() -> frozenset[str]:
+    return CORRELATION_HEADERS.union(name.lower() for one in installed for name in one.correlation_headers)
+
+
 def shared_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the headers that all calls of a batch have in common."""
-    own = CORRELATION_HEADERS.union(name.lower() for one in installed for name in one.correlation_headers)
+    own = _correlation_headers()
     shared = {name: value for name, value in headers.items() if name.lower() not in own}
     for name in [name for name in shared if name.lower() == "baggage"]:
         entries = map(str.strip, shared.pop(name).split(","))
-        if kept := ",".join(sorted(entry for entry in entries if not entry.startswith("sentry-"))):
+        if kept := ",".join(entry for entry in entries if entry and not entry.startswith("sentry-")):
             shared[name] = kept
     return shared
+
+
+class _BatchHeaders(dict[str, str]):
+    """Lets middleware that expects a request id in every call also surround a batch."""
+
+    def __missing__(self, name: str) -> str:
+        if name.lower() in _correlation_headers():
+            return ""
+        raise KeyError(name)
 
 
 def surrounded(
     function: Callable[..., Any], *, is_async: bool = False, batch: Sequence[Mapping[str, str]] = ()
 ) -> Callable[..., Any]:
-    """Return a callable for `running.run` that makes a call within all middleware. `batch`: see `IncomingCall`."""
+    """Return a callable for `running.run` that makes a call within all middleware.
+
+    Args:
+        batch: The headers of each call, if the function takes their items as a list.
+    """
+    is_batched = any(hasattr(type(layer), "call_alone") for layer in layers(function))  # `sdk.batches` imports this
+    if is_batched and running.follows(SURROUNDED_BATCHES):
+        return functools.partial(_defer, function)
     if is_async or _is_async_def(function):
         return functools.partial(_call_async, function, batch)
     return functools.partial(_call, function, batch)
 
 
-def _headers_of(batch: Sequence[Mapping[str, str]]) -> Mapping[str, str]:
-    # Middleware that requires a request id has already found it in each call of the batch.
-    return defaultdict(str, shared_headers(batch[0])) if batch else own_headers()
+def _defer(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """A call must hold no transaction or connection while it waits, and must not lend its own to the batch."""
+    running.callee.set(function)
+    _deferred.set(True)
+    return function(*args, **kwargs)
+
+
+def is_deferred() -> bool:
+    """Return True, once, if the current call's middleware is left to the batch that the call joins."""
+    is_set = _deferred.get()
+    _deferred.set(False)
+    return is_set
+
+
+def _incoming(function: object, batch: Sequence[Mapping[str, str]], args: Any, kwargs: Any) -> IncomingCall:
+    name = name_of(function)
+    if not batch:
+        return IncomingCall(name, args, kwargs, own_headers())
+    calls = [IncomingCall(name, (item,), {}, headers) for item, headers in zip(args[0], batch, strict=True)]
+    return IncomingCall(name, args, kwargs, _BatchHeaders(shared_headers(batch[0])), batch=calls)
 
 
 def _is_async_def(function: object) -> bool:
@@ -292,7 +334,8 @@ def _is_async_def(function: object) -> bool:
 class _Failure:
     """Surrounds all middleware, and passes on the exception of the task even if middleware has suppressed it."""
 
-    def __init__(self) -> None:
+    def __init__(self, call: IncomingCall) -> None:
+        self._call = call
         self._error: BaseException | None = None
         self._context: Context | None = None
 
@@ -304,6 +347,8 @@ class _Failure:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         raised = error if error is not None else self._error
+        if self._call.batch and error is not None and self._error is None and self._call.result is None:
+            error.add_note(_IN_BATCH)
         if raised is not None and self._context is not None:
             vars(raised)[_CONTEXT] = self._context
         if error is None and raised is not None:
@@ -311,8 +356,8 @@ class _Failure:
 
 
 def _call(function: Callable[..., Any], batch: Sequence[Mapping[str, str]], /, *args: Any, **kwargs: Any) -> Any:
-    call = IncomingCall(name_of(function), args, kwargs, _headers_of(batch), batch=batch)
-    with _Failure() as failure, ExitStack() as stack:
+    call = _incoming(function, batch, args, kwargs)
+    with _Failure(call) as failure, ExitStack() as stack:
         for middleware in installed:
             stack.enter_context(middleware.around(call))
         try:
@@ -326,8 +371,8 @@ def _call(function: Callable[..., Any], batch: Sequence[Mapping[str, str]], /, *
 async def _call_async(
     function: Callable[..., Any], batch: Sequence[Mapping[str, str]], /, *args: Any, **kwargs: Any
 ) -> Any:
-    call = IncomingCall(name_of(function), args, kwargs, _headers_of(batch), batch=batch)
-    with _Failure() as failure:
+    call = _incoming(function, batch, args, kwargs)
+    with _Failure(call) as failure:
         async with AsyncExitStack() as stack:
             for middleware in installed:
                 await stack.enter_async_context(middleware.around_async(call))

@@ -221,6 +221,8 @@ continued_keys: dict[str, str] = {}
 #: a process of this version has begun to do so since the executor started. In that case, waits until that call has
 #: ended or its process has died. The time limit of the task begins afterwards.
 once_per_version: Callable[[Callable[[], object]], object] = operator.call
+#: set by a worker process: calls a function under the time limit for loading, instead of the task's own
+as_loading: Callable[[Callable[[], object]], object] = operator.call
 #: set by a worker process: lets the process take no call after the present one
 retire_process: Callable[[], object] = object
 attempt_pid = 0  #: the process that has called the function of the newest attempt, as opposed to its children

@@ -28,7 +28,7 @@ from tiflow.spec.rules import Between
 BATCH_SIZE_MAX = CALLS_PER_WORKER_MAX // 2
 WAIT = "100ms"  #: the default of `batch_wait`
 WAIT_MS_MAX = 3_600_000
-_ALLOWS_NONE = re.compile(r"^(\w+\.)?(Any$|object$|Optional\[|Union\[.*None(Type)?\]$)|(^|\|) *None *(\||$)")
+_ALLOWS_NONE = re.compile(r"\b(None|NoneType|Any|object|Optional|Union|Annotated|Awaitable|Coroutine)\b")
 
 Headers: TypeAlias = Sequence[Mapping[str, str]]
 
@@ -42,9 +42,9 @@ CONFLICTS = {
     "an ordered limit": "the calls of a batch run together",
 }
 
-#: Set by a worker process for its own call of a batched function. Takes the function and the item, and returns the
-#: result, or a coroutine for it.
-join_batch: ContextVar[Callable[["Batched", Any], Any] | None] = ContextVar("join_batch", default=None)
+#: Set by a worker process for its own call of a batched function. Takes the function, the item, and whether
+#: middleware must surround the batch. Returns the result, or a coroutine for it.
+join_batch: ContextVar[Callable[["Batched", Any, bool], Any] | None] = ContextVar("join_batch", default=None)
 
 
 class Batched:
@@ -85,13 +85,14 @@ class Batched:
         return inspect.Signature([parameter.replace(annotation=item, default=parameter.empty)])
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        is_surrounded = middleware.is_deferred()
         if len(args) != 1 or kwargs:
             args = self.__signature__.bind(*args, **kwargs).args
         self._check_item(args[0])
         join = join_batch.get()
         if join is not None:
-            return join(self, args[0])
-        return self.call_alone(args[0])
+            return join(self, args[0], is_surrounded)
+        return self.call_alone(args[0], [middleware.own_headers()] if is_surrounded else ())
 
     def _check_item(self, item: object) -> None:
         """Raise TypeError if the type hint shows that a caller has passed a list of items in place of one item."""
@@ -117,13 +118,13 @@ class Batched:
         copy.is_async = is_async(replacement)
         return copy
 
-    def call_alone(self, item: object) -> Any:
-        """Run a batch of one. For an async function, return a coroutine."""
+    def call_alone(self, item: object, headers: Headers = ()) -> Any:
+        """Run a batch of one. For an async function, return a coroutine. `headers`: see `run`."""
         if not self.is_async:
-            return result_of(self.run([item])[0])
+            return result_of(self.run([item], (), headers)[0])
 
         async def call() -> Any:
-            return result_of((await self.run_async([item]))[0])
+            return result_of((await self.run_async([item], (), headers))[0])
 
         return call()
 
@@ -147,7 +148,7 @@ class Batched:
             return self._checked(await self._function(headers)(items), count)
 
     def _function(self, headers: Headers) -> Callable[..., Any]:
-        if headers and middleware.installed:
+        if headers:
             return middleware.surrounded(self.__wrapped__, is_async=self.is_async, batch=headers)
         return self.__wrapped__
 
@@ -170,7 +171,7 @@ class Batched:
         """Whether the return annotation allows None. It is read as text, because its types may not be imported."""
         hint = signature_of(self.__wrapped__).return_annotation
         text = hint if isinstance(hint, str) else getattr(hint, "__forward_arg__", inspect.formatannotation(hint))
-        return hint is inspect.Signature.empty or bool(_ALLOWS_NONE.search(text))
+        return hint is inspect.Signature.empty or bool(_ALLOWS_NONE.search(re.sub(r"\[.*\]", "", text)))
 
 
 def result_of(outcome: object) -> Any:

@@ -415,6 +415,7 @@ def _remedy_for_unknown(name: str, place: Place) -> str:
 _IN_DECORATOR = "it changes what the function receives, so only @tiflow.task(...) takes it"
 #: the remedies for `BatchOptions`, and for the options of Celery
 _OTHER_NAMES = {
+    "rate": 'write limit=tiflow.Limit("api", rate="50/s")',
     "batch_size": _IN_DECORATOR,
     "batch_wait": _IN_DECORATOR,
     "acks_late": "remove it, because a call runs again if its executor is lost, unless it has at_most_once=True",

@@ -47,6 +47,7 @@ class Loops:
         self._lock = threading.Lock()
         self._calls: list[Loop] = []  #: the loop of each running call
         self._of_test: Loop | None = None  #: the newest loop in which the test has used tiflow
+        self._unanswered: set[Loop] = set()  #: the loops that were found blocked, and still are
         self._thread = threading.local()  #: see `_using`
         self._turns: dict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -113,8 +114,20 @@ class Loops:
         # This is a thread of the test, of its web framework or of a call.
         known = [_loop_of_anyio(), *self._calls[-1:], self._of_test]
         return next(
-            filter(_is_free, chain((loop for loop in known if loop and loop.is_running()), self._own_loops()))
+            filter(self._is_free, chain((loop for loop in known if loop and loop.is_running()), self._own_loops()))
         )
+
+    def _is_free(self, loop: Loop) -> bool:
+        """A running loop may be blocked, because it waits for this very thread."""
+        if loop in self._unanswered and loop.is_running():
+            return False
+        answered = threading.Event()
+        loop.call_soon_threadsafe(answered.set)
+        if any(not loop.is_running() or answered.wait(POLL_S) for _ in range(POLLS_MAX)):
+            return True
+        self._unanswered.add(loop)
+        loop.call_soon_threadsafe(self._unanswered.discard, loop)
+        return False
 
     def _own_loops(self) -> Iterator[Loop]:
         """Yield the loops of the block, and then new ones."""
@@ -201,10 +214,3 @@ def _loop_of_anyio() -> Loop | None:
     with suppress(RuntimeError):
         return run_sync(asyncio.get_running_loop) if run_sync else None
     return None
-
-
-def _is_free(loop: Loop) -> bool:
-    """A running loop may be blocked, because it waits for this very thread."""
-    answered = threading.Event()
-    loop.call_soon_threadsafe(answered.set)
-    return any(not loop.is_running() or answered.wait(POLL_S) for _ in range(POLLS_MAX))

@@ -1,5 +1,6 @@
 """A call in a shared worker begins with its function, and not when the worker gets it."""
 
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,7 @@ WAIT_S = 120
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with Cluster(masters=1, executors=1, slots=1) as one:
+    with Cluster(masters=1, executors=1, slots=2) as one:
         yield one
 
 
@@ -51,7 +52,36 @@ def send(items):
 
 
 def test_a_batch_keeps_a_rate_and_does_not_wait_for_calls_that_the_rate_holds_back(client):
-    assert most_within(tiflow.gather(send.start_many(range(9)), timeout=WAIT_S), 1) <= 4
+    assert most_within(tiflow.gather(send.start_many(range(8)), timeout=WAIT_S), 1) <= 4
+
+
+@tiflow.task(batch_size=3, batch_wait="1h")
+def size(items):
+    return [len(items)] * len(items)
+
+
+@pytest.mark.parametrize("key", [None, "items"])
+def test_a_rate_that_holds_no_call_back_leaves_batches_full(client, key: str | None):
+    limited = size.options(limit=tiflow.Limit(f"roomy-{key}", rate="1/s" if key else "10/s", key=key))
+    jobs = []
+    for number in range(3):
+        jobs.append(limited.start(number))
+        eventually(lambda: jobs[-1].info().running or jobs[-1].info().ended, WAIT_S)
+        tiflow.task(time.sleep).start(0.2).result(WAIT_S)  # a batch that is wrongly cut short has time to begin
+
+    assert tiflow.gather(jobs, timeout=WAIT_S) == [3, 3, 3]
+
+
+@tiflow.task(batch_size=2, batch_wait="1h", limit=tiflow.Limit("slow", rate="2/s"))
+def meet(items):
+    directory = items[0]
+    (directory / str(os.getpid())).touch()
+    eventually(lambda: len(os.listdir(directory)) == 2, WAIT_S)
+    return [tiflow.current().attempt] * len(items)
+
+
+def test_calls_that_would_waste_a_rate_behind_a_slow_batch_get_another_process(client, tmp_path: Path):
+    assert tiflow.gather(meet.start_many([tmp_path] * 4), timeout=WAIT_S) == [1] * 4
 
 
 APP = """

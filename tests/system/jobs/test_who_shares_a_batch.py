@@ -4,7 +4,11 @@ import json
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import nullcontext
+from itertools import chain
 from pathlib import Path
+from types import NoneType
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -19,12 +23,13 @@ from tiflow.spec.model import RetryPolicy
 WAIT_S = 120
 
 APP = """
-import contextlib, contextvars, json, os, time
+import contextlib, contextvars, json, threading
 from opentelemetry import baggage, trace
 from opentelemetry.sdk.trace import TracerProvider
 import tiflow.opentelemetry
 
 tenant, request = contextvars.ContextVar("tenant"), contextvars.ContextVar("request")
+connection = threading.Lock()  # a pool of one, which a call must not hold while it waits for its batch
 
 def note(name, value):
     with open(f"{NOTES}/{name}", "a") as file:
@@ -41,8 +46,9 @@ class Caller(tiflow.Middleware):
         if "tenant" in attempt.headers:
             tenant.set(attempt.headers["tenant"])
             request.set(attempt.headers["order"])
-            note("orders", request.get())
-        yield
+            note("orders", [call.headers["order"] for call in attempt.batch])
+        with connection:
+            yield
 
 tiflow.use(tiflow.opentelemetry.Tracing(TracerProvider()))
 tiflow.use(Caller())
@@ -127,7 +133,25 @@ def test_a_batch_has_the_tenant_of_all_its_calls_and_the_request_id_of_none(clie
         }
         assert (started["tenant"], started["order"], started["baggage"]) == (tenant, "", f"plan={tenant}-plan")
         assert int(started["traceparent"].split("-")[1], 16) > len(tenants)
-    assert sorted(filter(None, read(notes / "orders"))) == [f"order-{number}" for number in range(4)]
+    assert sorted(chain(*read(notes / "orders"))) == [f"order-{number}" for number in range(4)]
+
+
+@pytest.mark.tier(1)
+@pytest.mark.usefixtures("tiflow_eager")
+def test_middleware_surrounds_a_batch_of_one_in_the_same_way(request: pytest.FixtureRequest):
+    class Strict(tiflow.Middleware):
+        def around(self, attempt):
+            seen.append((attempt.args, attempt.headers, [(call.args, call.headers) for call in attempt.batch]))
+            return nullcontext(int(attempt.headers["request-id"]))
+
+    seen = []
+    request.addfinalizer(tiflow.use(Strict()))
+    task = tiflow.task(lambda items: items, batch_size=2)
+
+    assert task("direct") == "direct"
+    with pytest.raises(ValueError, match="middleware surrounds a whole batch"):
+        task.options(headers={"request-id": "7"}).start("item").result()
+    assert seen == [((["item"],), {}, [(("item",), {"request-id": "7"})])]
 
 
 def test_the_log_names_a_header_that_keeps_batches_small_once(client):
@@ -213,8 +237,9 @@ def test_a_manual_retry_of_a_failed_call_runs_alone(client, tmp_path: Path, way:
     if way == "jobs":
         jobs = embed_three.start_many(items)
     else:
-        jobs = [embed_three.options(max_failures=2).start_map(items) if way == "map" else embed_all.start(items)]
+        jobs = [embed_three.start_map(items) if way == "map" else embed_all.start(items)]
     assert set(states(jobs)) == {"failed"}
+    assert way == "steps" or b"ran in a batch of 3" in b"".join(chunk.data for chunk in jobs[0].logs())
 
     for job in jobs:
         job.retry()
@@ -260,7 +285,9 @@ def test_a_bulk_insert_is_not_repeated_whatever_it_returns(client, tmp_path: Pat
 
 
 @pytest.mark.tier(1)
-@pytest.mark.parametrize("hint", [None, "None", list[int] | None, "Optional[Rows]", "list[Row] | None", "typing.Any"])
+@pytest.mark.parametrize(
+    "hint", [None, "None", list[int] | None, "Optional[Rows]", "list[Row] | None", Any, NoneType]
+)
 def test_a_hint_that_allows_none_lets_a_batch_return_it(hint: object):
     def insert(rows): ...
 

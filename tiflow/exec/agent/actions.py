@@ -93,8 +93,7 @@ class Assignment(Struct, frozen=True):
     refusal: str = ""  #: why its preparation must fail, as far as that was known on its arrival
     origins: tuple[int, ...] = ()  #: the fences of the attempts with `at_most_once` that have started the tasks
     is_retried: bool = False  #: whether a user has retried the tasks after they had failed; only set with `worker`
-    #: how many of their rates' windows the calls waste per second in which they wait for a batch; likewise
-    rate_waste: float = 0.0
+    rate_waste: float = 0.0  #: see `sched.plan.limit_admission.rate_waste`; likewise
 
     @property
     def deployed_code(self) -> DeployedCode | None:

@@ -275,7 +275,8 @@ class _Channel:
             case protocol.InThread():
                 self._context.agent.mark_threads(call.run.slot)
             case protocol.Begun():
-                self._context.agent.mark_begun(call.run.slot, message.call, now())
+                for id in (message.call, *message.others):
+                    self._context.agent.mark_begun(call.run.slot, id, now())
             case protocol.Collected():
                 self._context.agent.mark_collected(call.run.slot, message.call)
             case protocol.BatchBegins():

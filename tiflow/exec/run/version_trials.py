@@ -58,7 +58,7 @@ class _TrialProcess(WorkerProcess):
         if self.death:
             self.note_exit()
         if not self.memory.look_for_ends():
-            return self.death or f"its imports have not ended within {limit_s:g} s"
+            return self.death or f"its imports have not ended in a trial of {limit_s:g} s"
         try:
             (end,) = self.memory.take_ends(1, is_durable=True)
         except DamagedMemory as error:

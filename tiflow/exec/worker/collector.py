@@ -10,9 +10,10 @@ Only the thread of the event loop changes the lines.
 import asyncio
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextvars import Context, copy_context
+from contextlib import suppress
+from contextvars import copy_context
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol
 
@@ -24,11 +25,13 @@ from tiflow.sdk.batches import Batched, conflict_with, join_batch
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import RetryPolicy, TaskSpec
 
-#: Waiting calls hold their places in a rate. A batch begins early once they have wasted this part of its window.
-RATE_WASTE_MAX = 0.015
+#: Waiting calls hold their places in a rate. If it is used up, their batch begins once they have wasted this part of
+#: its window. If another batch is still running, they go back after the second part, and get another process.
+RATE_WASTE_MAX, BUSY_WASTE_MAX = 0.01, 0.02
+IN_BATCH = "tiflow: this call ran in a batch of {}, so another item may be the cause; a manual retry runs alone"
 DIVIDES = (
-    "tiflow: this batch is not full, because other calls differ in the header {}; if that header only identifies a "
-    "call, add it to the correlation_headers of your middleware"
+    "tiflow: this batch is not full, because other calls differ in the header {}. That is right for a tenant; "
+    "only if it is a mere id of the call, add it to the correlation_headers of your middleware"
 )
 
 
@@ -42,7 +45,8 @@ class Call(Protocol):
     rate_waste: float  #: see `Assignment`
     copies_output_to: list[Any]  #: the other calls of the batch that runs in this call's context
 
-    def begin(self) -> None: ...
+    def begin(self, others: Sequence[Any] = ()) -> None: ...
+    def recall(self) -> bool: ...
 
 
 class _Line(NamedTuple):
@@ -56,9 +60,9 @@ class _Line(NamedTuple):
 class _Member:
     """A call with its item, from the time at which it waits for a batch until it has ended."""
 
-    def __init__(self, call: Call, function: Batched, size: int, item: object, outside: Context) -> None:
+    def __init__(self, call: Call, function: Batched, size: int, item: object, is_surrounded: bool) -> None:
         self.call, self.function, self.item = call, function, item
-        self.context, self.outside = copy_context(), outside  #: within the call's middleware, and outside of it
+        self.context, self.is_surrounded = copy_context(), is_surrounded
         self.headers = middleware.own_headers()
         self.line = _Line(function, size, frozenset(middleware.shared_headers(self.headers).items()))
         self.joined_at = 0.0  #: on the clock of the event loop
@@ -84,18 +88,13 @@ class _Batch:
         self.function = members[0].function
         self.unended = {member.call.id for member in members}
         self.task: asyncio.Task[None] | None = None  #: runs an async function
-        self.context = members[0].context
-        self._headers: list[dict[str, str]] = []  #: see `Batched.run`
-        if any(member.headers != dict(member.line.headers) for member in members):
-            # Middleware may have put the request id of the first call into that context, beside its tenant.
-            self.context, self._headers = members[0].outside, [member.headers for member in members]
 
     def run(self) -> None:
         """Run a plain function, and hand out its outcomes."""
         try:
-            self._finish(self.context.run(self.function.run, *self._begin()))
+            self._finish(self.function.run(*self._begin()))
         except BaseException as error:  # noqa: BLE001  the outcome of all calls
-            self._finish([error] * len(self.members))
+            self._fail(error)
 
     async def run_async(self) -> None:
         try:
@@ -104,7 +103,7 @@ class _Batch:
             self.task = asyncio.current_task()  # a task that is canceled before it begins would finish no call
             self._finish(await self.function.run_async(*self._begin()))
         except BaseException as error:  # noqa: BLE001  as above
-            self._finish([error] * len(self.members))
+            self._fail(error)
 
     @property
     def is_stopped(self) -> bool:
@@ -119,7 +118,14 @@ class _Batch:
 
     def _begin(self) -> tuple[list[Any], list[tuple[int, int]], list[dict[str, str]]]:
         self.members[0].call.copies_output_to = [member.call for member in self.members[1:]]
-        return [member.item for member in self.members], [member.call.key for member in self.members], self._headers
+        headers = [member.headers for member in self.members] if self.members[0].is_surrounded else []
+        return [member.item for member in self.members], [member.call.key for member in self.members], headers
+
+    def _fail(self, error: BaseException) -> None:
+        if len(self.members) > 1:
+            with suppress(Exception):  # the class may be frozen
+                error.add_note(IN_BATCH.format(len(self.members)))
+        self._finish([error] * len(self.members))
 
     def _finish(self, outcomes: list[Any]) -> None:
         self.members[0].call.copies_output_to = []
@@ -138,6 +144,7 @@ class Collector:
         self._members: dict[int, _Member] = {}  #: by the id of the call
         self._lines: dict[_Line, list[_Member]] = {}
         self._rate_waste = 0.0  #: of all calls in the lines
+        self._arriving: set[int] = set()  #: the calls that have not reached their lines yet
         self._named_headers: set[str] = set()  #: see `_name_dividing_headers`
         self._batch: _Batch | None = None
         self._task: asyncio.Task[None] | None = None  #: the event loop keeps only a weak reference
@@ -145,13 +152,13 @@ class Collector:
 
     def expect(self, call: Call, function: Batched, size: int) -> None:
         """Let the call that owns the current context join a batch of up to `size` when it reaches its function."""
-        outside = copy_context()
+        self._arriving.add(call.id)
 
-        def join(called: Batched, item: object) -> Any:
+        def join(called: Batched, item: object, is_surrounded: bool) -> Any:
             if called is not function:  # middleware has called another task
                 return called.call_alone(item)
             join_batch.set(None)
-            member = _Member(call, function, size, item, outside)
+            member = _Member(call, function, size, item, is_surrounded)
             return self._await(member) if function.is_async else self._wait(member)
 
         join_batch.set(join)
@@ -181,6 +188,7 @@ class Collector:
     # ---- in the event loop
 
     def _join(self, member: _Member) -> None:
+        self._arriving.discard(member.call.id)
         running.notice_stop(member.call.key)
         if member.call.stopped:
             member.outcome.set_result(TaskStopped())
@@ -209,12 +217,14 @@ class Collector:
 
     def end(self, call: Call) -> None:
         """Forget a call whose end the agent has been sent."""
-        if self._members.pop(call.id, None) is None or self._batch is None:
-            return
-        self._batch.unended.discard(call.id)
-        if not self._batch.unended:
-            self._batch = None
-            self._advance()
+        self._arriving.discard(call.id)
+        self._members.pop(call.id, None)
+        if self._batch is not None:
+            self._batch.unended.discard(call.id)
+            if self._batch.unended:
+                return
+        self._batch = None
+        self._advance()
 
     def _take(self, line: _Line, members: list[_Member]) -> None:
         taken = set(members)
@@ -227,7 +237,11 @@ class Collector:
         """Begin the oldest batch that is full or due, or else wait until one is due."""
         if self._timer is not None:
             self._timer.cancel()
-        if self._batch is not None or not self._lines:
+        if not self._lines:
+            return
+        if self._batch is not None:
+            if self._rate_waste > 1e-9:  # the sum has rounding errors
+                self._timer = self._loop.call_later(BUSY_WASTE_MAX / self._rate_waste, self._give_back)
             return
         now = self._loop.time()
         ready = [line for line, members in self._lines.items() if len(members) >= line.size]
@@ -242,10 +256,17 @@ class Collector:
             self._timer = self._loop.call_at(self._due_at(oldest), self._advance)
 
     def _due_at(self, line: _Line) -> float:
-        wait_s = line.function.wait_s
-        if wait_s * self._rate_waste > RATE_WASTE_MAX:
-            wait_s = RATE_WASTE_MAX / self._rate_waste
-        return self._lines[line][0].joined_at + wait_s
+        members = self._lines[line]
+        due_at = members[0].joined_at + line.function.wait_s
+        if self._rate_waste > 1e-9 and not self._arriving:
+            # From the newest call, because the calls that are cut off now would form a small batch in every window.
+            return min(due_at, members[-1].joined_at + RATE_WASTE_MAX / self._rate_waste)
+        return due_at
+
+    def _give_back(self) -> None:
+        for member in [member for members in self._lines.values() for member in members]:
+            if member.call.recall():
+                self.stop(member.call)
 
     def _name_dividing_headers(self, line: _Line, first: _Member) -> None:
         """Say once for each header that it keeps batches small."""
@@ -260,13 +281,12 @@ class Collector:
         self._take(line, members)
         if 2 * len(members) < line.size:
             self._name_dividing_headers(line, members[0])
-        for member in members:
-            member.call.begin()
+        members[0].call.begin([member.call for member in members[1:]])
         first = members[0]
         batch = self._batch = _Batch(members)
         self._send(protocol.BatchBegins(first.call.id, [member.call.id for member in members]))
         if batch.function.is_async:
-            self._task = self._loop.create_task(batch.run_async(), context=batch.context)
+            self._task = self._loop.create_task(batch.run_async(), context=first.context)
             return
         turn, first.outcome = first.outcome, Future()
         turn.set_result(batch)

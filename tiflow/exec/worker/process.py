@@ -65,7 +65,9 @@ class Worker:
         self.has_program = False  #: whether a first batch has dedicated the process to its program
         self._module_count = 0  #: the size of `sys.modules` when the last task was loaded; 0 before the first task
         self._is_first_task = True
+        self._is_initializing = False
         running.once_per_version, running.retire_process = self._once_per_version, self.retire
+        running.as_loading = self._as_loading
         if loaded is not None:
             self.functions = loaded.functions
             self.workspace.inherit(loaded.directory, loaded.written_files)
@@ -134,8 +136,18 @@ class Worker:
                 self._is_first_task = False
                 if not self.memory.keep_first_task():
                     raise Withdrawn
-        self.memory.begin_function()
+        if not self._is_initializing:  # another call of a shared process will wait for that too
+            self.memory.begin_function()
         return found
+
+    def _as_loading(self, initialize: Callable[[], object]) -> None:
+        self._is_initializing = True
+        self.memory.enter_stage(Stage.LOADING)
+        try:
+            initialize()
+        finally:
+            self._is_initializing = False
+            self.memory.begin_function()
 
     def _once_per_version(self, start_up: Callable[[], object]) -> None:
         """Call `start_up` in only one worker of this version on this executor. The task cannot time out meanwhile."""

@@ -18,7 +18,7 @@ import io
 import os
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from contextvars import Context, ContextVar, copy_context
@@ -296,15 +296,19 @@ class _WorkerCall(running.IdleHost):
             return 1
         return min(size_of_retry(size, self.batch.failures, self.task_spec.retry), self._size_after_crash or size)
 
-    def begin(self) -> None:
-        """Note that the function begins unless the call is stopped, so that it can no longer be recalled."""
+    def begin(self, others: Sequence["_WorkerCall"] = ()) -> None:
+        """Note that the function begins, so that this call and the others of its batch can no longer be recalled."""
         shared = self._shared
         with shared.sending:
-            self._has_begun = not self.stopped
-        if self._has_begun and self.task_spec.limits:
-            shared.loop.call_soon_threadsafe(shared.loop.call_later, SETTLE_S, shared.send, protocol.Begun(self.id))
-        elif self._has_begun:
-            shared.send(protocol.Begun(self.id))
+            if self.stopped:
+                return
+            for call in (self, *others):
+                call._has_begun = True
+        message = protocol.Begun(self.id, [call.id for call in others])
+        if self.task_spec.limits:
+            shared.loop.call_soon_threadsafe(shared.loop.call_later, SETTLE_S, shared.send, message)
+        else:
+            shared.send(message)
 
     def recall(self) -> bool:
         """Stop the call and return True, unless it has begun or is stopped already."""

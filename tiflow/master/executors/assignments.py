@@ -11,9 +11,9 @@ from tiflow.master.translation import input_jobs, outcomes, payloads, releases, 
 from tiflow.master.translation.cache import Cache
 from tiflow.master.translation.locations import location_of
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.sched.actions.limits import rate_waste
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.plan.executor_choice import is_medium
+from tiflow.sched.plan.limit_admission import rate_waste
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments

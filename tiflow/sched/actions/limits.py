@@ -459,20 +459,6 @@ def count_start(state: State, call: Call) -> None:
         state.starts.put(replace(starts, count=starts.count + 1, cost=starts.cost + cost))
 
 
-def rate_waste(state: State, call: Call) -> float:
-    """Return the part of a window that a granted call wastes in each second until it begins, under its tightest rate.
-
-    For example, each call under a rate of 50 per second holds one of 50 places, so the result is 0.02.
-    """
-    assert call.lease is not None
-    waste = 0.0
-    for bucket, cost in zip(call.holds, call.lease.costs or repeat(0), strict=False):
-        rate = limit_of(state, bucket).rate
-        if rate is not None:
-            waste = max(waste, max(cost, 1) / rate.count * 1_000 / rate.window_ms)
-    return waste
-
-
 def delete_if_expired(state: State, key: tuple[str, str, int]) -> None:
     """Delete a record of starts once it has left the window of its limit's rate, or else check it again later."""
     starts = state.starts[key]

@@ -5,6 +5,7 @@ a bucket with two places for each customer. A limit without keys has a single bu
 """
 
 from bisect import bisect_left
+from itertools import repeat
 
 from tiflow.sched.actions import limit_costs
 from tiflow.sched.actions.limits import limit_of
@@ -15,6 +16,8 @@ from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
 from tiflow.spec.limits import RATE_COUNT_MAX
+
+USED_UP = 0.9  #: this part of a rate; the rest may be too small for the next call's cost
 
 
 def class_obstacle(state: State, options: CallOptions) -> Obstacle | None:
@@ -86,6 +89,32 @@ def cost_obstacle(state: State, conditions: Conditions, demand: Demand) -> Obsta
     for charge in limit_costs.misfits(state, demand.call, demand.template, demand.options):
         return Obstacle(Reason.TOO_COSTLY, charge.bucket)
     return conditions.cost_claims.obstacle(state, (demand.sched_class, demand.call.keys), demand.costs(state))
+
+
+def rate_waste(state: State, call: Call) -> float:
+    """Return the part of a window that a granted call wastes in each second until it begins, if its rate is used up.
+
+    For example, each call under a rate of 50 per second holds one of 50 places, so the result is 0.02.
+    """
+    assert call.lease is not None
+    index, waste = state.index, 0.0
+    for bucket, cost in zip(call.holds, call.lease.costs or repeat(0), strict=False):
+        rate = limit_of(state, bucket).rate
+        if rate is None:
+            continue
+        times_ms = index.starts.get(bucket, [])
+        used = index.unbegun[bucket] + len(times_ms) - bisect_left(times_ms, state.clock.measured_ms - rate.window_ms)
+        if cost:
+            used = index.unbegun_cost[bucket] + index.started_cost[bucket]
+        if used >= USED_UP * rate.count and (not bucket[1] or _has_queue(state, call)):
+            waste = max(waste, max(cost, 1) / rate.count * 1_000 / rate.window_ms)
+    return waste
+
+
+def _has_queue(state: State, call: Call) -> bool:
+    """Whether calls with the same keys wait. One call can use up the rate of its key, and hold none back."""
+    keys = tuple(key for _, key in call.holds)
+    return any(keys in queues for queues in state.index.sched_classes.values())
 
 
 def bucket_room(state: State, bucket: Bucket, cost: int = 1) -> int:

@@ -14,6 +14,8 @@ from tiflow.exec.agent.slots import Slots
 from tiflow.exec.ends import STOPS, TaskEnd
 from tiflow.spec.causes import Cause
 
+_BUSY = TaskEnd(Cause.PROCESS_STOPPING)  #: the leader then avoids the process for a moment
+
 
 class SharedOutcomes:
     """Reports the calls of shared processes, and frees the slot of a process when its last call has ended."""
@@ -37,9 +39,7 @@ class SharedOutcomes:
         for id in reversed(refused):
             call = process.remove(id)
             if call is not None:
-                lease = self._leases.by_fence.get(call.assignment.fence)
-                process.is_closed |= lease is None or not lease.is_outdated  # else it was recalled
-                self._put_back(process, call)
+                self._take_back(process, call)
         if not process.calls:
             self._slots.remove_process(process)
         return actions
@@ -81,6 +81,17 @@ class SharedOutcomes:
             actions = self._reporting.raised(batch, end)
         self._leases.drop_if_done(batch.lease.fence)
         return actions
+
+    def _take_back(self, process: SharedProcess, call: SentCall) -> None:
+        """Handle a call that was recalled, that cannot wait for a running batch, or that needs a new process."""
+        lease = self._leases.by_fence.get(call.assignment.fence)
+        if lease is not None and lease.is_outdated:
+            self._put_back(process, call)
+        elif call.is_collected and not call.reason:
+            self._end(process, call, _BUSY, _BUSY)
+        else:
+            process.is_closed = True
+            self._put_back(process, call)
 
     def _put_back(self, process: SharedProcess, call: SentCall, batch_size: int = 0) -> None:
         batch = self._take(process, call)

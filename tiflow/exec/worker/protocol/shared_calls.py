@@ -98,6 +98,7 @@ class Begun(WorkerMessage):
     """Tells the agent that the function of a call has begun."""
 
     call: int
+    others: list[int]  #: the other calls of its batch
 
 
 class StartUp(WorkerMessage):
