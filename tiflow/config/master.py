@@ -285,11 +285,12 @@ def _is_ip_address(host: str) -> bool:
     return ":" in host or host.replace(".", "").isdecimal()
 
 
-def _parse_token_option(text: str) -> dict[str, str]:
-    parts = text.split(":", 2)
+def _parse_token_option(text: str) -> dict[str, Any]:
+    parts = text.split(":", 3)
     if len(parts) < 3:  # the error omits the value, which may be a token
         raise InvalidArgument("--tokens: must be NAME:ROLE:FILE, for example prometheus:metrics:/etc/metrics-token")
-    return dict(zip(("name", "role", "file"), parts, strict=True))
+    projects = parts[3].split(",") if parts[3:] and parts[3] else []
+    return {"name": parts[0], "role": parts[1], "file": parts[2], "projects": projects}
 
 
 def _check_name(name: str, key: str) -> str:

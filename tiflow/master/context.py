@@ -114,6 +114,7 @@ class Context:
             return None
         if principal.kind == EXECUTOR and state.index.executors.get(principal.name) != call.lease.seat.executor:
             raise PermissionDenied(f"lease {fence} is not on {principal}")
+        principal.check_sees(call.request.project, f"lease {fence}")  # another machine may have had the name
         return call
 
     def record_wait(self, task: CallingTask | None, job_uid: int) -> None:

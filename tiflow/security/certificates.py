@@ -46,6 +46,8 @@ CHAIN_MAX: Final = 8
 #: `is_revoked`.
 _SERIAL_MARK: Final = 0x7469_666C
 _RENEWAL_PREFIX: Final = b"tiflow renewal\0"  #: prevents the signature from being valid in another protocol
+#: The second URI of an executor that has joined, with `Principal.joined_with` and `Principal.bound_at_ms`
+_JOINED: Final = re.compile(r"tiflow-joined:([0-9a-f]*):([0-9]{1,15})")
 _NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
 
@@ -184,6 +186,9 @@ class Authority:
         if principal.kind == MASTER:
             names.append(x509.DNSName(MASTER_HOST))
         names.append(x509.UniformResourceIdentifier(to_uri(principal, self._cluster)))
+        if principal.bound_at_ms:
+            origin = f"tiflow-joined:{principal.joined_with}:{principal.bound_at_ms}"
+            names.append(x509.UniformResourceIdentifier(origin))
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, principal.name[:64])])
         usage = {key: key == "digital_signature" for key in _KEY_USAGES}
         uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -276,8 +281,8 @@ def check_renewal(proof: bytes) -> bytes:
 def principal_of(certificate: x509.Certificate) -> tuple[str, Principal] | None:
     """Return the cluster and the principal that a certificate names; None unless it has exactly one valid URI."""
     names = _extension(certificate, x509.SubjectAlternativeName) or ()
-    parsed = [from_uri(name.value) for name in names if isinstance(name, x509.UniformResourceIdentifier)]
-    found = [one for one in parsed if one is not None]
+    uris = [name.value for name in names if isinstance(name, x509.UniformResourceIdentifier)]
+    found = [one for one in map(from_uri, uris) if one is not None]
     if len(found) != 1:
         return None
     cluster, principal = found[0]
@@ -285,6 +290,8 @@ def principal_of(certificate: x509.Certificate) -> tuple[str, Principal] | None:
     if mark != _SERIAL_MARK:
         issued_at_ms = int(certificate.not_valid_before_utc.timestamp()) * 1_000
     public_key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    if joined := next(filter(None, map(_JOINED.fullmatch, uris)), None):
+        principal = replace(principal, joined_with=joined[1], bound_at_ms=int(joined[2]))
     return cluster, replace(
         principal,
         proof="certificate",

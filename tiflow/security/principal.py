@@ -35,7 +35,7 @@ class Principal(Struct, frozen=True, cache_hash=True):
     kind: str  #: one of "master", "executor", "user", "task" or "unverified"
     name: str  #: name of the caller, as shown in job histories and the audit log
     role: str = ""  #: role of a user or a task
-    projects: tuple[str, ...] = ()  #: projects to which the role is limited; empty means all projects
+    projects: tuple[str, ...] = ()  #: projects to which the role or the executor is limited; empty means all
     proof: str = ""  #: how the caller authenticated: "token", "certificate", "local" or "task"; "" if it did not
     proof_id: str = ""  #: id of the token, or serial number of the certificate
     #: time at which the certificate was issued, which decides whether a revocation applies to it. Masters use the
@@ -43,6 +43,11 @@ class Principal(Struct, frozen=True, cache_hash=True):
     issued_at_ms: int = 0
     expires_at_ms: int = 0  #: time at which the credentials expire; 0 means never
     key_id: str = ""  #: digest of the public key in the certificate
+    joined_with: str = ""  #: id of the join token from which an executor's certificate has come; "" if unknown
+    #: time at which an executor was bound to its projects. It does not get a project that was deleted since
+    bound_at_ms: int = 0
+
+    __added_fields__ = ("joined_with", "bound_at_ms")  # see `digests._record_values`
 
     def has_role(self, role: str) -> bool:
         """Whether the principal has this role from ROLES, or a higher role."""
@@ -68,6 +73,8 @@ class Principal(Struct, frozen=True, cache_hash=True):
 
     def check_sees(self, project: str, what: str) -> None:
         """Raise PermissionDenied unless the principal may see `project`. `what` names the object in the error."""
+        if not self.sees(project) and self.kind == EXECUTOR:
+            raise PermissionDenied(f"{what}: not allowed, because {self} is bound to {', '.join(self.projects)}")
         if not self.sees(project):
             raise PermissionDenied(
                 f"{what}: not allowed, because {self} is limited to the projects {', '.join(self.projects)}; ask an "
@@ -108,7 +115,7 @@ def check_role(role: str, projects: tuple[str, ...], roles: tuple[str, ...] = RO
     """Raise InvalidArgument unless a token or a certificate can have this role in these projects."""
     if role not in roles:
         raise InvalidArgument(f"role = {show(role)}: must be one of {', '.join(roles)}")
-    if projects and role not in (VIEWER, CALLER, SUBMITTER, OPERATOR):
+    if projects and role not in (VIEWER, CALLER, SUBMITTER, OPERATOR, JOIN):
         raise InvalidArgument(f"role = {role}: applies to the whole cluster; do not specify projects")
     if len(projects) > PROJECTS_MAX:
         raise InvalidArgument(f"projects: must be at most {PROJECTS_MAX}, got {len(projects)}")
@@ -133,9 +140,11 @@ def from_uri(uri: str) -> tuple[str, Principal] | None:
         (role,), projects = rights.pop("role", [""]), tuple(dict.fromkeys(rights.pop("project", ())))
         if kind == USER:
             check_role(role, projects, (*ROLES, METRICS))
+        elif kind == EXECUTOR:
+            check_role(role or JOIN, projects, () if role else (JOIN,))
     except (ValueError, InvalidArgument):
         return None
-    is_known = kind == USER or (kind in (MASTER, EXECUTOR) and not parts.query)
+    is_known = kind in (USER, EXECUTOR) or (kind == MASTER and not parts.query)
     if parts.scheme != "tiflow" or rights or not (is_known and name and parts.netloc):
         return None
     return parts.netloc, Principal(kind, unquote(name), role, projects)

@@ -123,6 +123,8 @@ class Overview(Struct, frozen=True):
     projects_sharing_user: tuple[str, ...] = ()  #: the projects that still have the Unix user of `default`
     snoozed_jobs: int = 0  #: how many of the running `jobs` are snoozed; see `JobInfo.is_snoozed`
     old_executors: tuple[str, ...] = ()  #: the executors that an upgrade waits for before it can be finalized
+    #: the projects of each executor that is dedicated to them, but not bound to them, by its name
+    unbound_executors: dict[str, tuple[str, ...]] = {}
 
 
 class RebuildReport(Struct, frozen=True):
@@ -206,6 +208,7 @@ class ClusterOverview(Overview, frozen=True, kw_only=True):
         "projects_sharing_user",
         "snoozed_jobs",
         "old_executors",
+        "unbound_executors",
     )
 
 

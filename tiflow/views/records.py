@@ -584,8 +584,13 @@ class ExecutorInfo(Struct, frozen=True):
     dedicated_label: str = ""  #: name of the label that a task must select to run on the executor; "" if none
     #: whether the executor has missed several heartbeats. A dead machine can stay connected until its lease ends
     silent: bool = False
+    #: the projects to which its certificate binds the executor, shown like `dedicated_projects`; empty if it is
+    #: trusted with all projects
+    bound_projects: tuple[str, ...] = ()
+    joined_with: str = ""  #: id of the token with which the executor has joined; "" if none is known
 
-    __added_fields__ = ("dedicated_projects", "dedicated_label", "silent")  # see `digests._record_values`
+    # see `digests._record_values`
+    __added_fields__ = ("dedicated_projects", "dedicated_label", "silent", "bound_projects", "joined_with")
 
 
 class PeerInfo(Struct, frozen=True):

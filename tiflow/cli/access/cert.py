@@ -11,7 +11,7 @@ from tiflow.cli.common.options import timeout_option
 from tiflow.cli.common.output import print_data, print_fields, print_outcome
 from tiflow.cli.common.paths import OutputPath
 from tiflow.errors import InvalidArgument
-from tiflow.security.principal import AUTHORITY_DAYS, USER, Principal, check_role
+from tiflow.security.principal import AUTHORITY_DAYS, JOIN, MASTER, USER, Principal, check_role
 
 
 @click.group(cls=Group)
@@ -99,6 +99,7 @@ def issue(
     \b
     Examples:
       tiflow cert issue certs m0 --kind master --host 10.0.0.10 --host m0.example.org
+      tiflow cert issue certs gpu-box --kind executor --host 10.0.0.20 --project research
       tiflow cert issue certs ops --role operator
     """
     from tiflow.security import certificates
@@ -108,10 +109,11 @@ def issue(
             "a user certificate requires --role and does not accept --host; for a server, add --kind master or "
             "--kind executor"
         )
-    if kind != USER and (role or projects or not hosts):
-        raise InvalidArgument(f"--kind = {kind}: requires --host, and does not accept --role or --project")
-    if role:
-        check_role(role, projects, tuple(ROLE.choices))
+    if kind != USER and (role or not hosts):
+        raise InvalidArgument(f"--kind = {kind}: requires --host, and does not accept --role")
+    if kind == MASTER and projects:
+        raise InvalidArgument("--project: a master serves all projects; remove the option")
+    check_role(role or JOIN, projects, (*ROLE.choices, JOIN))
     issued_at_ms = after_revocation + 1 if after_revocation else 0
     principal = Principal(kind, name, role or "", projects, issued_at_ms=issued_at_ms)
     paths = certificates.issue(directory, principal, hosts, days, cluster)

@@ -4,6 +4,8 @@ import os
 import stat
 import sys
 from contextlib import suppress
+from fnmatch import fnmatchcase
+from functools import partial
 
 import click
 
@@ -66,12 +68,13 @@ def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | No
     The token cannot be shown again.
 
     An executor uses its token only once, with `tiflow executor --token-file`. It then receives a certificate, which
-    it renews automatically.
+    it renews automatically. With --project, the executor is bound, and gets nothing of other projects.
 
     \b
     Examples:
       tiflow token create nightly --role submitter --project research --ttl 30d
       tiflow token create e7 --role executor > e7.token
+      tiflow token create gpu-box --role executor --project research > gpu-box.token
       tiflow token create --offline > metrics-token
     """
     from tiflow.base.durations import parse_duration_ms
@@ -89,14 +92,14 @@ def create(name: str, role: str | None, projects: tuple[str, ...], ttl: str | No
         raise click.UsageError("NAME and --role are required")
     if ttl is None:
         ttl = "15m" if role == "executor" else "90d"
-    if role == "executor" and (projects or ttl == "never"):
-        raise click.UsageError("an executor token must expire, and does not accept --project")
+    if role == "executor" and ttl == "never":
+        raise click.UsageError("an executor token must expire")
     if ttl == "never":
         print_token(connect().tokens.create(name, role, projects=projects, ttl=None))
         return
     ttl_s = parse_duration_ms(ttl, "--ttl", 1_000, TTL_MS_MAX) / 1_000
     if role == "executor":
-        print_token(connect().tokens.create_for_executor(name, ttl=ttl_s))
+        print_token(connect().tokens.create_for_executor(name, projects=projects, ttl=ttl_s))
     else:
         print_token(connect().tokens.create(name, role, projects=projects, ttl=ttl_s))
 
@@ -127,11 +130,16 @@ def list_() -> None:
 @token.command()
 @click.argument("ids", nargs=-1, type=TOKEN, metavar="[ID]...")
 @click.option("--certificates", "holder", metavar="NAME", help="Revoke the certificates of this user or executor.")
-def revoke(ids: tuple[str, ...], holder: str | None) -> int:
+@click.option("--keep-executors", is_flag=True, help="For a join token: spare the executors that have registered.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask before locking out the executors of a join token.")
+def revoke(ids: tuple[str, ...], holder: str | None, keep_executors: bool, yes: bool) -> int:
     """Revoke tokens or certificates, and end their open streams.
 
     The jobs and schedules of a user continue, and the tasks of an executor move to other executors. If you revoke a
     master's own token, the master writes a new one to its data directory.
+
+    Revoking a join token also ends every certificate that has come from it. The command first lists those executors,
+    and asks.
 
     To issue a new certificate for a revoked name, you need the number that this command prints. Master certificates
     cannot be revoked.
@@ -150,7 +158,28 @@ def revoke(ids: tuple[str, ...], holder: str | None) -> int:
         return 0
     # errors may quote the ids, and the user may have passed a whole token
     public = [parse(id)[0] or id for id in ids]
-    return for_each(public, connect().tokens.revoke, lambda one: echo(f"token {one.id} of {one.name} is revoked"))
+    _show_executors(public, asks=not (yes or keep_executors), keeps=keep_executors)
+    revoke = partial(connect().tokens.revoke, keep_executors=keep_executors)
+    return for_each(public, revoke, lambda one: echo(f"token {one.id} of {one.name} is revoked"))
+
+
+def _show_executors(ids: list[str], *, asks: bool, keeps: bool) -> None:
+    """Name the executors that have joined with these tokens. With `asks`, end the command unless the user agrees."""
+    client = connect()
+    patterns = [one.name for one in client.tokens.list() if one.id in ids and one.role == "join"]
+    executors = client.admin.executors() if patterns else ()
+    for one in executors:
+        if not one.joined_with and any(fnmatchcase(one.name, pattern) for pattern in patterns):
+            remedy = f"`tiflow token revoke --certificates {one.name}` locks it out"
+            echo(f"warning: the certificate of {one.name} does not name its token, so it stays; {remedy}", err=True)
+    names = ", ".join(sorted({one.name for one in executors if one.joined_with in ids}))
+    if not names:
+        return
+    echo(f"these executors {'stay' if keeps else 'are locked out, and their tasks stop'}: {names}", err=True)
+    if asks and not sys.stdin.isatty():
+        raise click.UsageError("cannot ask for confirmation; add --yes, or --keep-executors")
+    if asks and not click.confirm("Revoke the token?", err=True):
+        raise click.ClickException("not confirmed; nothing has changed")
 
 
 def _revoke_certificates(name: str) -> None:

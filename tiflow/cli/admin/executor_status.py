@@ -56,7 +56,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     CPU (in cores) and MEMORY are the executor's capacity. The USED columns show what its tasks and warm worker
     processes currently use, and the REQ columns show what its tasks have requested. The GPU columns appear only if an
     executor has GPUs, RESERVED only if an executor is reserving capacity for a job, and DEDICATED only if an executor
-    is dedicated to projects or to a label.
+    is dedicated to projects or to a label, and BOUND if its certificate limits one to some projects.
 
     -o wide adds addresses, all resources, the size of stored data, and the labels that executors set automatically.
 
@@ -72,6 +72,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
     gpus = ("GPU", "GPU-USED", "GPU-REQ") if any("gpu" in one.capacity for one in executors) else ()
     reserved = ("RESERVED",) if any(one.reservations for one in executors) else ()
     dedicated = ("DEDICATED",) if any(map(_dedication, executors)) else ()
+    bound = ("BOUND",) if any(one.bound_projects for one in executors) else ()
     rows = [
         (
             one.name,
@@ -83,6 +84,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
             *(_resource_cells(one, "gpu") if gpus else ()),
             *(",".join(map(_owner, one.reservations or ())) or "-" for _ in reserved),
             *(_dedication(one) or "-" for _ in dedicated),
+            *(",".join(one.bound_projects) or "-" for _ in bound),
             one.version,
             one.address,
             _other_resources(one),
@@ -92,7 +94,7 @@ def list_(state: tuple[str, ...], labels: tuple[str, ...]) -> None:
         )
         for one in executors
     ]
-    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ", *gpus, *reserved, *dedicated)
+    resources = ("CPU", "CPU-USED", "CPU-REQ", "MEMORY", "MEM-USED", "MEM-REQ", *gpus, *reserved, *dedicated, *bound)
     print_table(("NAME", "STATE", "SLOTS", "TASKS", *resources, "VERSION", *wide, "LABELS"), rows, wide)
     troubled = [one for one in executors if _conditions(one).keys() - {"drained", "health-unknown"}]
     for one in troubled[:REASONS_MAX]:
@@ -237,6 +239,7 @@ def _fields(info: ExecutorInfo) -> list[tuple[str, object]]:
         ("clock", clock),
         ("labels", "\n".join(f"{key}={value}" for key, value in info.labels.items())),
         ("dedicated to", _dedication(info)),
+        ("bound to", ",".join(info.bound_projects)),
         ("registered", when(info.registered_at_ms)),
         ("version", info.version),
         ("uid", info.uid),
@@ -296,7 +299,7 @@ def _other_resources(info: ExecutorInfo) -> str:
 
 
 def _dedication(info: ExecutorInfo) -> str:
-    parts = list(info.dedicated_projects)
+    parts = [] if info.dedicated_projects == info.bound_projects else list(info.dedicated_projects)
     if info.dedicated_label:
         parts.append(f"{info.dedicated_label}={info.labels[info.dedicated_label]}")
     return ",".join(parts)

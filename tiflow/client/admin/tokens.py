@@ -44,13 +44,16 @@ class Tokens:
         check_type("projects", projects, Sequence[str])
         return self._create("tf", name, role, tuple(projects), ttl)
 
-    def create_for_executor(self, name: str, *, ttl: Duration = 900.0) -> str:
+    def create_for_executor(self, name: str, *, projects: Sequence[str] = (), ttl: Duration = 900.0) -> str:
         """Return a token that lets one executor join under this name before `ttl` has passed.
+
+        With `projects`, the executor is bound to them, so that even its root gets nothing of other projects.
 
         Raises:
             FailedPrecondition: The masters do not sign certificates.
         """
-        return self._create("tj", name, JOIN, (), ttl)
+        check_type("projects", projects, Sequence[str])
+        return self._create("tj", name, JOIN, tuple(projects), ttl)
 
     def _create(self, prefix: str, name: str, role: str, projects: tuple[str, ...], ttl: Duration | None) -> str:
         ttl_ms = 0 if ttl is None else duration_ms(ttl, "ttl", 1_000, TTL_MS_MAX)
@@ -63,8 +66,12 @@ class Tokens:
         """List the tokens, sorted by name."""
         return self._masters.call(ListTokens())
 
-    def revoke(self, id: str) -> TokenInfo:
-        """Revoke a token and close its open streams. `id` is its id, or the token itself. Raises NotFound."""
+    def revoke(self, id: str, *, keep_executors: bool = False) -> TokenInfo:
+        """Revoke a token and close its open streams. `id` is its id, or the token itself. Raises NotFound.
+
+        For a join token, this also ends every certificate that has come from it. `keep_executors` spares the
+        executors that `admin.executors` lists.
+        """
         check_type("id", id, str)
         id = parse(id)[0] or id
         if not re.fullmatch(ID, id):
@@ -73,4 +80,4 @@ class Tokens:
             if own:
                 remedy = f"the tokens with this name are {own}"
             raise NotFound(f"token not found: specify its 12-character id; {remedy}")
-        return self._masters.call(RevokeToken(id))
+        return self._masters.call(RevokeToken(id, keep_executors))

@@ -26,7 +26,7 @@ from tiflow.master.monitoring.gauges import count_executors
 from tiflow.master.monitoring.stuck_jobs import StuckJobs
 from tiflow.master.translation.locations import location_of
 from tiflow.master.translation.outcomes import ENDINGS
-from tiflow.master.views.executors import count_unhealthy, trouble_of
+from tiflow.master.views.executors import count_unhealthy, trouble_of, unbound_executors
 from tiflow.master.views.failed_jobs import full_failure
 from tiflow.master.views.job_index import JobIndex
 from tiflow.master.views.jobs import job_info, rebuild_pause_reason
@@ -143,6 +143,7 @@ class OverviewService:
             snoozed_jobs=self._context.job_index.count(principal.projects, "running", Phase.BACKING_OFF),
             destination_errors=errors_of(self._context, principal),
             projects_sharing_user=tuple(sorted(filter(principal.sees, sharing))),
+            unbound_executors={} if principal.projects else unbound_executors(state, sessions),
         )
 
     async def acknowledge(self, request: Acknowledge, caller: Caller) -> tuple[Problem, ...]:

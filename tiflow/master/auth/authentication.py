@@ -5,6 +5,8 @@ import hmac
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
+from msgspec.structs import replace
+
 from tiflow.base import bitsets
 from tiflow.errors import NotLeader, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import MasterIdentity
@@ -144,7 +146,13 @@ class Authenticator:
         )
 
     def check(self, principal: Principal) -> Principal:
-        """Return the principal if its token or certificate is still valid. Raises Unauthenticated."""
+        """Return the principal if its token or certificate is still valid. Raises Unauthenticated.
+
+        An executor keeps the rest of its binding if one of its projects was deleted."""
+        if principal.kind == EXECUTOR and principal.projects:
+            state = self._machine.state
+            left = tuple(one for one in principal.projects if not _was_deleted(state, one, principal))
+            principal = replace(principal, projects=left or principal.projects)
         if reason := self._refusal(principal):
             raise EndedToken(reason, principal) if principal.proof == "token" else Unauthenticated(reason)
         return principal
@@ -250,11 +258,13 @@ class Authenticator:
                 return _has_ended(principal, "was for a project that has been deleted")
             if token.revoked_at_ms:
                 return _has_ended(principal, "was revoked", token)
-        if proof == "certificate":
+        if proof in ("certificate", RENEWAL):
             for project in principal.projects:
-                deleted = state.deleted_projects.get(project)
-                if deleted is not None and principal.issued_at_ms <= deleted.at_ms:
+                if _was_deleted(state, project, principal):
                     return _has_ended(principal, f"is older than the deletion of the project {project}")
+            ended = principal.joined_with and state.revoked_names.get(f"*/{principal.joined_with}")
+            if ended and principal.key_id not in ended.spared_keys:
+                return _has_ended(principal, f"has come from the token {principal.joined_with}, which was revoked")
         if proof in ("certificate", RENEWAL) and principal.name in state.revoked_names:
             from tiflow.security.certificates import is_revoked
 
@@ -273,6 +283,12 @@ class Authenticator:
             raise Unavailable(NO_LEADER_TO_ASK) from None
         finally:
             self._questions -= 1
+
+
+def _was_deleted(state: State, project: str, principal: Principal) -> bool:
+    """Whether the project that a certificate names is gone, so that the name can only mean another project."""
+    deleted = state.deleted_projects.get(project)
+    return deleted is not None and (principal.bound_at_ms or principal.issued_at_ms) <= deleted.at_ms
 
 
 def _items_of(state: State, call: Call, start: int, stop: int) -> int:

@@ -90,7 +90,8 @@ class GrpcGate:
                 forwarded = printable(metadata[FORWARDED]) or MASTER
                 if ON_BEHALF in metadata:
                     principal, peer = _origin(metadata[ON_BEHALF])
-                self.authenticator.check(connected := principal)  # the follower may not know of a revocation yet
+                # the follower may not know of a revocation yet
+                principal = self.authenticator.check(connected := principal)
         except (Unauthenticated, PermissionDenied, Throttled) as error:
             refused = error.principal if isinstance(error, EndedToken) else connected or STRANGER
             self.audit.record(refused, peer, method, error.code)

@@ -256,7 +256,10 @@ class Dispatcher:
         that misses the deletion or the expiry of a job asks later (`Kept`)."""
         send = Session.queue if len(self._sessions) > SMALL_CLUSTER else Session.send
         async for session in in_slices(list(self._sessions.values())):
-            send(session, pb.LeaderMessage(deleted=deleted))
+            shown = deleted
+            if deleted.secrets:
+                shown = pb.Deleted(secrets=[name for name in deleted.secrets if session.sees(name.partition("/")[0])])
+            send(session, pb.LeaderMessage(deleted=shown))
 
     def access(self) -> pb.Access:
         revision = self._machine.state.access.revoked_revision

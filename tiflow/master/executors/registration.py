@@ -16,9 +16,11 @@ from tiflow.master.executors.session import Session
 from tiflow.master.executors.term import Term
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
+from tiflow.sched.actions.admin.tokens import check_final
 from tiflow.sched.actions.lookup import live_executor
 from tiflow.sched.state.cluster import Ending, Executor
-from tiflow.security.principal import Caller
+from tiflow.sched.state.state import State
+from tiflow.security.principal import Caller, Principal
 from tiflow.security.task_tokens_and_tickets import KEY_BYTES
 from tiflow.spec.model import IMAGES_LABEL, IMAGES_LABEL_CHARS_MAX, LABEL_CHARS_MAX, LABELS_MAX, TOKEN_CHARS_MAX
 from tiflow.spec.rules import Between, Length, check_id
@@ -119,7 +121,8 @@ class Registration:
 
     async def _register(self, hello: pb.Hello, caller: Caller) -> Executor:
         state = self._machine.state
-        dedicated = DedicatedConfig(projects=tuple(hello.dedicated_projects), label=hello.dedicated_label)
+        principal, is_final = caller.principal, state.cluster_row.format >= 5
+        dedicated = DedicatedConfig(projects=_projects_of(state, hello, principal), label=hello.dedicated_label)
         executor = Executor(
             uid=hello.uid,
             boot_id=hello.boot_id,
@@ -134,6 +137,8 @@ class Registration:
             dedication=parse_dedication(dedicated, hello.labels),
             lease_ms=self._leases.lease_ms,
             installation=hello.installation,
+            binding=tuple(sorted(principal.projects)),
+            joined_with=principal.joined_with if is_final else "",
         )
         _check_executor(executor)
         executors.check_release(state, executor)  # before anything expires for it
@@ -180,6 +185,20 @@ class Registration:
             )
         )
         self._dispatcher.send_all(session, leased, held)
+
+
+def _projects_of(state: State, hello: pb.Hello, principal: Principal) -> tuple[str, ...]:
+    """Return the projects that an executor serves; empty for all. Its settings can only narrow its binding."""
+    if not principal.projects:
+        return tuple(hello.dedicated_projects)
+    check_final(state, "a certificate that binds an executor to projects")
+    projects = tuple(filter(principal.sees, hello.dedicated_projects or principal.projects))
+    if not projects:
+        raise FailedPrecondition(
+            f"dedicated.projects: has none of the projects to which {principal} is bound, "
+            f"{', '.join(principal.projects)}; remove the setting, or join with a token for those projects"
+        )
+    return projects
 
 
 def _is_restart_of(silent: Executor, new: Executor) -> bool:

@@ -84,6 +84,10 @@ class Session:
         """Whether the executor is shutting down, but still runs the work that its `awaited` attempts have started."""
         return bool(self.awaited) and not (self.closed or self.unhealthy or self.congested)
 
+    def sees(self, project: str) -> bool:
+        """Whether the executor's binding, if it has one, includes a project."""
+        return self.caller.principal.sees(project)
+
     def take_heartbeat(self, beat: pb.Heartbeat, now_s: float) -> None:
         """Record what a heartbeat says about the executor."""
         self.unhealthy, self.stuck = beat.unhealthy[:ERROR_CHARS_MAX], beat.stuck[:ERROR_CHARS_MAX]

@@ -18,6 +18,8 @@ from tiflow.master.executors.term import Term
 from tiflow.master.executors.warm_ups import WarmUps
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.state.cluster import Ending
+from tiflow.sched.state.state import State
+from tiflow.spec.names import project_in
 
 KEPT_AT_ONCE = 5_000  #: jobs of a `Kept` message that are looked up without a pause
 SWEEP_S = 24 * 3_600.0  #: how often the shared store is searched for the logs of jobs that no longer exist
@@ -77,7 +79,7 @@ class SessionReader:
                     log.error("session_diverged", executor_uid=session.executor_uid)
                     session.close()  # the executor reconnects with a Hello and receives its complete state
             elif kind == "kept":
-                if message.kept.has_store:
+                if message.kept.has_store and session.sees(""):  # the store has the logs of all projects
                     self._sweep_store(session)
                 if answering is None or answering.done():  # each may be large; the executor asks again later
                     answering = self._term.spawn_for(session, self._answer_kept(session, message.kept.job_uids))
@@ -88,6 +90,8 @@ class SessionReader:
                 return
 
     def _take_heartbeat(self, session: Session, beat: pb.Heartbeat) -> None:
+        if not session.sees(""):
+            beat = _within_binding(self._machine.state, session, beat)
         session.take_heartbeat(beat, asyncio.get_running_loop().time())
         self._leases.take_heartbeat(session, beat)
         self._term.review_session(session)
@@ -120,6 +124,21 @@ class SessionReader:
         ending = Ending.AGENT_DIED if session.final_report else Ending.SHUT_DOWN
         await self._leases.expire(session.executor_uid, session.incarnation, ending, has_lapsed=session.has_lapsed)
         session.close(pb.LeaderMessage(expired=pb.Expired()))
+
+
+def _within_binding(state: State, session: Session, beat: pb.Heartbeat) -> pb.Heartbeat:
+    """Remove what a bound executor says about the jobs and the apps of other projects, and return the heartbeat."""
+    for uid in list(beat.preparing):
+        if uid not in state.calls or not session.sees(state.calls[uid].request.project):
+            del beat.preparing[uid]
+    for name in [name for name, project in beat.slow_imports.items() if not session.sees(project)]:
+        del beat.slow_imports[name]
+    beat.full_projects[:] = filter(session.sees, list(beat.full_projects))
+    for apps in (beat.apps, beat.load_failures.versions):
+        for position in reversed(range(len(apps))):
+            if not session.sees(project_in(apps[position].app)):
+                del apps[position]
+    return beat
 
 
 async def _until_pending(session: Session, reports: TaskReports, most: int) -> None:

@@ -10,7 +10,7 @@ from tiflow.master.translation.releases import is_needed
 from tiflow.sched.actions.executor_exclusion import FREE_CRASHES, UNSTARTED_FUNCTIONS
 from tiflow.sched.state.cluster import Executor, Faults
 from tiflow.sched.state.state import State
-from tiflow.security.principal import Principal
+from tiflow.security.principal import ADMIN, Principal
 from tiflow.spec.model import Dedication, Millis
 from tiflow.views.records import ExecutorInfo
 
@@ -28,9 +28,6 @@ def executor_info(
 
     requested = requested_of(state, executor.uid)
     dedication = executor.dedication or Dedication()
-    projects = tuple(filter(viewer.sees, dedication.projects))
-    if projects != dedication.projects:
-        projects += ("(others)",)
     info = ExecutorInfo(
         uid=executor.uid,
         name=executor.name,
@@ -40,7 +37,9 @@ def executor_info(
         slots=executor.slots,
         running=placed_count(state, executor.uid),
         labels=dict(sorted(executor.labels.items())),
-        dedicated_projects=projects,
+        dedicated_projects=_shown(dedication.projects, viewer),
+        bound_projects=_shown(executor.binding, viewer),
+        joined_with=executor.joined_with if viewer.has_role(ADMIN) else "",
         dedicated_label=dedication.label,
         incarnation=executor.incarnation,
         registered_at_ms=executor.registered_at_ms,
@@ -91,6 +90,21 @@ def requested_of(state: State, uid: str) -> dict[str, int]:
     if load.devices:
         requested["gpu"] = load.devices.total()
     return requested
+
+
+def _shown(projects: tuple[str, ...], viewer: Principal) -> tuple[str, ...]:
+    seen = tuple(name or "(deleted)" for name in projects if viewer.sees(name))
+    return seen if len(seen) == len(projects) else (*seen, "(others)")
+
+
+def unbound_executors(state: State, sessions: Mapping[str, Session]) -> dict[str, tuple[str, ...]]:
+    """Return the projects of each executor that is only dedicated to them, although a certificate could bind it."""
+    executors = (state.executors[uid] for uid in sessions if uid in state.executors)
+    return {
+        one.name: one.dedication.projects
+        for one in executors
+        if one.key_id and one.dedication and one.dedication.projects and not one.binding
+    }
 
 
 def trouble_of(state: State, executor: Executor, session: Session | None, now_ms: Millis, viewer: Principal) -> str:

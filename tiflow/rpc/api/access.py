@@ -45,6 +45,7 @@ class RevokeToken(Request[TokenInfo], frozen=True):
     right = Right(ADMIN)
     if_unanswered = SAFE
     id: TokenId
+    keep_executors: bool = False  #: whether the registered executors keep the certificates from a join token
 
 
 class RevokeCertificates(Request[int], frozen=True):
@@ -63,7 +64,7 @@ class IssueCertificate(Request[tuple[bytes, bytes]], frozen=True):
     The executor needs a join token or a certificate, unless joining is open.
     """
 
-    right = Right(also=(EXECUTOR, JOIN), joins=True)
+    right = Right(also=(EXECUTOR, JOIN), joins=True, is_filtered=True)
     if_unanswered = (
         "you can repeat it; if the join token is then refused as used, create another with `tiflow token create`"
     )

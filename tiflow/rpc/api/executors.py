@@ -37,7 +37,7 @@ class RefuseLease(Request[bool], frozen=True):
     """Tell the leader that an executor lacks the room that tasks need, or the environment for the check of a deploy.
     Return whether the tasks can run elsewhere."""
 
-    right = Right(also=(EXECUTOR,))
+    right = Right(also=(EXECUTOR,), is_filtered=True)
     reads = True
     fence: Count
     reason: Text = ""
@@ -47,7 +47,7 @@ class GetTrial(Request[bytes | None], frozen=True):
     """Return an encoded `Assignment` without a lease, which only imports modules of a deployed version. Return None
     if the executor would get no calls of that version in any case."""
 
-    right = Right(also=(EXECUTOR,), is_routine=True)
+    right = Right(also=(EXECUTOR,), is_routine=True, app="app")
     reads = True
     executor: Text  #: its uid
     app: Text  #: with its project
@@ -60,7 +60,7 @@ class JoinGang(Request[tuple[str, int] | None], frozen=True):
     """Tell the leader that an executor is ready to start its members of a gang, and wait up to WAIT_MS_MAX for the
     other executors. Return the host and the port of rank 0; None if the members must not start yet."""
 
-    right = Right(also=(EXECUTOR,), is_routine=True)
+    right = Right(also=(EXECUTOR,), is_routine=True, is_filtered=True)
     if_unanswered = SAFE
     fence: Count
     port: Annotated[int, Meta(ge=0, le=65_535)] = 0  #: a free port, if the lease has rank 0

@@ -1,9 +1,9 @@
 """The rows with which the masters authenticate callers, and the secrets of jobs. Times are wall clock."""
 
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 #: Why executors can no longer join without a token; "" if they still can. With "disallowed", a master has become the
 #: leader whose settings forbid it.
@@ -42,8 +42,10 @@ class AccessToken(Record, frozen=True):
 class RevokedName(Record, frozen=True):
     """Certificates with this name are refused if they were issued up to this time."""
 
-    name: str  #: `NAME/ID` means that the token with this id cannot join as NAME
+    #: `NAME/ID` means that the token with this id cannot join as NAME, and `*/ID` ends all certificates from it
+    name: str
     at_ms: Millis
+    spared_keys: Annotated[tuple[str, ...], Since(5)] = ()  #: for `*/ID`, the `key_id` of each executor that stays
 
 
 class DeletedProject(Record, frozen=True):

@@ -4,7 +4,7 @@ A row with the field `check_at_ms` is deleted when it is no longer used. The lea
 """
 
 from enum import IntEnum
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Struct
 
@@ -13,7 +13,7 @@ from tiflow.spec.deployed.apps import Commit, Timing
 from tiflow.spec.limits import LimitSpec, Rate
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Dedication, Millis
 from tiflow.spec.names import project_in
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 FORMAT = 5  #: the newest format of rows that this release can read; see `tiflow.spec.record`
 #: The format of the previous release, and the oldest one that this release writes. The rows of older formats load,
@@ -308,6 +308,9 @@ class Executor(Record, frozen=True):
     #: It is stored because the next leader may have other settings.
     lease_ms: Millis = 0
     installation: str = ""  #: like `location`, but it survives a reboot; "" if unknown
+    #: The projects in its certificate; empty if it is trusted with all. Its `dedication` then has no other project.
+    binding: Annotated[tuple[str, ...], Since(5)] = ()
+    joined_with: Annotated[str, Since(5)] = ""  #: see `Principal.joined_with`
 
 
 class Drain(Record, frozen=True):

@@ -7,8 +7,17 @@ from contextlib import suppress
 from datetime import timedelta
 from fnmatch import fnmatchcase
 
+from msgspec.structs import replace
+
 from tiflow.base.addresses import is_loopback, parse_address
-from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unauthenticated
+from tiflow.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 from tiflow.master.context import Context
 from tiflow.rpc.api.access import GetAuthority, IssueCertificate
 from tiflow.sched.actions.admin import open_join_window, tokens
@@ -17,7 +26,7 @@ from tiflow.sched.state.access import JoinedExecutor
 from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, JOIN, RENEWAL, STRANGER, Caller, Principal
 from tiflow.security.tls import covers
-from tiflow.spec.model import DAY_MS
+from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT
 from tiflow.spec.rules import check_id
 
 RESOLVE_S = 1.0
@@ -47,18 +56,21 @@ class JoinService:
         host = await self._allowed_host(request.host, caller.peer)
         if await self._allowed_host(name, caller.peer) != name:  # some clients treat the common name as a host name
             raise PermissionDenied(f"name = {name}: is the host of a master; use another name")
-        revoked_names = (await self._context.read()).revoked_names
-        self._authenticator.check(principal)  # it may have been revoked in the meantime
+        state = await self._context.read()
+        revoked_names = state.revoked_names
+        principal = self._authenticator.check(principal)  # it may have been revoked in the meantime
         key_digest = hashlib.sha256(request.public_key).digest()
         if principal.proof == RENEWAL and principal.expires_at_ms <= self._proposer.wall_ms():
-            check_may_return(self._context.state, principal, key_digest)
+            check_may_return(state, principal, key_digest)
+        elif principal.kind == EXECUTOR and not principal.bound_at_ms:
+            _check_is_listed(state, principal)
         if f"{name}/{principal.proof_id}" in revoked_names:
             raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new token")
         key = load_public_key(request.public_key)
         # `issued_at_ms` does not come from a clock: the certificate must count as older than any revocation that has
         # not been applied yet.
         revoked_at_ms = revoked_names[name].at_ms if name in revoked_names else 0
-        executor = Principal(EXECUTOR, name, issued_at_ms=revoked_at_ms + 1)
+        executor = replace(_joined_as(state, principal, name), issued_at_ms=revoked_at_ms + 1)
         # a renewal never expires before the certificate that it replaces, even if this clock is behind
         left_s = 0.0
         if principal.kind == EXECUTOR:
@@ -92,6 +104,28 @@ class JoinService:
         if is_loopback(peer) or not any(covers(one, host.strip("[]")) for one in self._hosts):
             return host
         return host if await calls_from(host, peer) else peer
+
+
+def _joined_as(state: State, principal: Principal, name: str) -> Principal:
+    """Return the executor for a new certificate, with the binding and the join token of its proof."""
+    projects, token_id = principal.projects, principal.proof_id if principal.role == JOIN else principal.joined_with
+    if principal == STRANGER and state.cluster_row.format >= 5:
+        projects = (DEFAULT_PROJECT,)
+    if projects:
+        tokens.check_final(state, "a token that binds an executor to projects")
+    # This time does not come from a clock either, so that it is older than any deletion that is still to come.
+    deletions_ms = [state.deleted_projects[one].at_ms for one in projects if one in state.deleted_projects]
+    bound_at_ms = max(deletions_ms, default=0) + 1
+    if principal.kind == EXECUTOR and not (principal.bound_at_ms or projects):
+        bound_at_ms = 0  # see `_check_is_listed`
+    return Principal(EXECUTOR, name, projects=projects, joined_with=token_id, bound_at_ms=bound_at_ms)
+
+
+def _check_is_listed(state: State, principal: Principal) -> None:
+    """No revocation of a token ends a certificate that does not name its token. So such a certificate may be renewed
+    only while `tiflow executor list` shows it. Raises Unavailable."""
+    if not any((one.name, one.key_id) == (principal.name, principal.key_id) for one in state.executors.values()):
+        raise Unavailable(f"the certificate of {principal.name} can be renewed only once it has registered")
 
 
 def check_may_return(state: State, principal: Principal, key_digest: bytes) -> None:

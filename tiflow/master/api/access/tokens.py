@@ -109,7 +109,10 @@ class TokenService:
         token = self._authenticator.tokens.get(request.id)
         if token is None:
             raise NotFound(f"token {request.id} not found; `tiflow token list` lists the tokens")
-        revoked = await self._proposer.propose(tokens.revoke_token, token)
+        if token.role == JOIN:
+            revoked = await self._proposer.propose(tokens.revoke_join_token, token, request.keep_executors)
+        else:
+            revoked = await self._proposer.propose(tokens.revoke_token, token)
         self._authenticator.end_invalid()
         return self._info(revoked)
 

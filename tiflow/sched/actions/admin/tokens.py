@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from tiflow.errors import AlreadyExists, ResourceExhausted, Unauthenticated
+from tiflow.errors import AlreadyExists, FailedPrecondition, ResourceExhausted, Unauthenticated
 from tiflow.sched.actions.lookup import check_not_deleted
 from tiflow.sched.state.access import AccessToken, RevokedName
 from tiflow.sched.state.state import State
@@ -30,6 +30,8 @@ def add_token(state: State, token: AccessToken, masters: Collection[str] = (), *
         return known
     for project in token.projects:
         check_not_deleted(state, project)
+        if token.role == "join":
+            check_final(state, "--project")
     _make_room(state, int(share * state.bounds.tokens_max))
     if token.master:
         for other in list(state.tokens.values()):
@@ -78,8 +80,43 @@ def revoke_token(state: State, token: AccessToken) -> AccessToken:
     return _store(state, replace(token, revoked_at_ms=token.revoked_at_ms or state.clock.wall_ms))
 
 
+def revoke_join_token(state: State, token: AccessToken, keeps_executors: bool) -> AccessToken:
+    """Revoke a token and every certificate that has come from it, except perhaps the certificates of registered
+    executors. Return the token."""
+    if keeps_executors:
+        check_final(state, "--keep-executors")
+    name, spared = f"*/{token.id}", set()
+    if keeps_executors:  # a row from before the upgrade does not name its token
+        spared = {one.key_id for one in state.executors.values() if one.joined_with in (token.id, "")}
+    if name in state.revoked_names:
+        spared &= set(state.revoked_names[name].spared_keys)
+    else:
+        _check_room_for_name(state)
+    state.revoked_names.put(RevokedName(name, state.clock.wall_ms, tuple(sorted(spared))))
+    return revoke_token(state, token)
+
+
+def check_final(state: State, what: str) -> None:
+    """Raise FailedPrecondition while a master of the previous release, which knows no bindings, may still lead."""
+    if state.cluster_row.format < 5:
+        raise FailedPrecondition(f"{what}: works only after the upgrade; run `tiflow cluster finalize-upgrade`")
+
+
+def _check_room_for_name(state: State) -> None:
+    most = state.bounds.revoked_names_max
+    if len(state.revoked_names) >= most:
+        raise ResourceExhausted(f"at most {most} names can be revoked; replace the CA")
+
+
 def remove_project(state: State, project: str) -> None:
-    """Take a deleted project away from all tokens, and revoke the tokens that have no other project."""
+    """Take a deleted project away from all tokens and bindings, and revoke the tokens that have no other project."""
+    for executor in [one for one in state.executors.values() if project in one.binding]:
+        assert executor.dedication is not None
+        # No name is empty, so the last project leaves a dedication to nothing, and not to everything.
+        projects = tuple(other for other in executor.dedication.projects if other != project) or ("",)
+        binding = tuple(other for other in executor.binding if other != project) or ("",)
+        dedication = replace(executor.dedication, projects=projects)
+        state.executors.put(replace(executor, binding=binding, dedication=dedication))
     for token in list(state.tokens.values()):
         if project not in token.projects:
             continue
@@ -97,10 +134,9 @@ def revoke_certificates(state: State, name: str, join_tokens: Iterable[str] = ()
     Args:
         join_tokens: The ids of the tokens with which an executor could otherwise obtain a new certificate.
     """
-    most, wall_ms = state.bounds.revoked_names_max, state.clock.wall_ms
-    known = state.revoked_names.get(name)
-    if known is None and len(state.revoked_names) >= most:
-        raise ResourceExhausted(f"at most {most} names can be revoked; replace the CA")
+    known, wall_ms = state.revoked_names.get(name), state.clock.wall_ms
+    if known is None:
+        _check_room_for_name(state)
     for token_id in join_tokens:
         state.revoked_names.put(RevokedName(f"{name}/{token_id}", wall_ms))
     _record_revocation(state)

@@ -20,9 +20,10 @@ export const usedSlots = (one) => Math.min(one.slots, one.running);
 const usedShare = (one, resource) => usedOf(one, resource) / one.capacity[resource] || 0;
 export const labelsOf = (one) => Object.entries(one.labels).map((pair) => pair.join("="));
 
-export function dedicationOf({ dedicated_projects: projects, dedicated_label: label, labels }) {
+export function dedicationOf({ dedicated_projects: projects, dedicated_label: label, bound_projects: bound, labels }) {
   if (!projects.length && !label) return "";
-  let text = "Dedicated to tasks";
+  if (bound.length && !label && bound.length === projects.length) return `Bound to ${bound.join(", ")}`;
+  let text = bound.length ? `Bound to ${bound.join(", ")}, and dedicated to tasks` : "Dedicated to tasks";
   if (projects.length) text += ` of ${projects.join(", ")}`;
   if (label) text += ` that select ${label}=${labels[label]}`;
   return text;
