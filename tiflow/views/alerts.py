@@ -206,10 +206,8 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
         text = f"project {name} shares its Unix user with project default, so each can take the other's secrets"
         yield Alert(INFO, "projects", text, f"tiflow project set {name} --own-user", subject=f"project {name}")
     if overview.unbound_executors:
-        names, (first, projects) = (
-            ", ".join(sorted(overview.unbound_executors)),
-            min(overview.unbound_executors.items()),
-        )
+        names = ", ".join(sorted(overview.unbound_executors))
+        first, projects = min(overview.unbound_executors.items())
         text = f"dedicated, but not bound: {names}; root there can reach all projects until they join with new tokens"
         command = f"tiflow token create {first} --role executor --project {' --project '.join(projects)}"
         yield Alert(INFO, "projects", text, command, subject="unbound executors")

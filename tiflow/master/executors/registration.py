@@ -141,6 +141,8 @@ class Registration:
             joined_with=principal.joined_with if is_final else "",
         )
         _check_executor(executor)
+        if executor.uid in self._masters:  # holders of data are named by a uid or by a master's address
+            raise FailedPrecondition(f"uid = {executor.uid}: is the address of a master; use an empty data directory")
         executors.check_release(state, executor)  # before anything expires for it
         old = state.executors.get(hello.uid)
         if old is not None and old.uid in self._leases.table.postponed and _is_restart_of(old, executor):

@@ -16,7 +16,6 @@ from tiflow.errors import (
     NotFound,
     PermissionDenied,
     Unauthenticated,
-    Unavailable,
 )
 from tiflow.master.context import Context
 from tiflow.rpc.api.access import GetAuthority, IssueCertificate
@@ -123,9 +122,9 @@ def _joined_as(state: State, principal: Principal, name: str) -> Principal:
 
 def _check_is_listed(state: State, principal: Principal) -> None:
     """No revocation of a token ends a certificate that does not name its token. So such a certificate may be renewed
-    only while `tiflow executor list` shows it. Raises Unavailable."""
+    only while `tiflow executor list` shows it. Raises FailedPrecondition."""
     if not any((one.name, one.key_id) == (principal.name, principal.key_id) for one in state.executors.values()):
-        raise Unavailable(f"the certificate of {principal.name} can be renewed only once it has registered")
+        raise FailedPrecondition(f"the certificate of {principal.name} can be renewed only once it has registered")
 
 
 def check_may_return(state: State, principal: Principal, key_digest: bytes) -> None:
