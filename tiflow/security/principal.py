@@ -111,6 +111,11 @@ class Caller(Struct, frozen=True):
 STRANGER: Final = Principal("stranger", "")  #: a caller whose proof is missing or wrong
 
 
+def is_within(binding: tuple[str, ...], projects: tuple[str, ...]) -> bool:
+    """Whether an executor is bound, and only to some of these projects."""
+    return bool(binding) and set(binding) <= set(projects)
+
+
 def check_role(role: str, projects: tuple[str, ...], roles: tuple[str, ...] = ROLES) -> None:
     """Raise InvalidArgument unless a token or a certificate can have this role in these projects."""
     if role not in roles:

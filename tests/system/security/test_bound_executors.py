@@ -3,6 +3,7 @@
 import hashlib
 import os
 import queue
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -27,7 +28,7 @@ from tiflow.rpc.tiflow_pb2_grpc import SessionsStub
 from tiflow.security import certificates, rights
 from tiflow.security.principal import EXECUTOR, Principal
 from tiflow.security.tls import Tls, open_channel
-from tiflow.security.tokens import new_token
+from tiflow.security.tokens import new_token, parse
 from tiflow.spec.causes import Cause
 from tiflow.spec.model import Blob
 from tiflow.spec.packages import BUILDING
@@ -306,7 +307,7 @@ def test_revoking_a_join_token_ends_its_hidden_certificates(world: World, tmp_pa
 
 
 def test_a_certificate_that_names_no_token_is_renewed_only_while_it_is_listed(world: World, tmp_path: Path):
-    earlier = world.callers.certificate(Principal(EXECUTOR, "earlier"))
+    earlier = world.callers.certificate(Principal(EXECUTOR, "earlier", issued_at_ms=1))
     request = IssueCertificate("", "127.0.0.1", certificates.public_key_of(Path(earlier.key_path)))
     call = world.callers.client(earlier).services.masters.call
 
@@ -314,3 +315,22 @@ def test_a_certificate_that_names_no_token_is_renewed_only_while_it_is_listed(wo
         call(request)
     world.open(earlier, uid="earlier", dedicated_label="group", labels={"group": "none"})
     assert call(request)[1]
+
+
+def test_an_executor_does_not_ignore_a_token_that_would_bind_it(world: World):
+    cluster, tokens = world.cluster, world.admin.tokens
+    world.join("late", tokens.create_for_executor("late"), "--dedicated-projects=elsewhere")
+    cluster.kill("late", signal.SIGTERM)
+    (cluster.directory / "late.token").write_text(tokens.create_for_executor("late", projects=["blog"]))
+
+    cluster.restart("late")
+
+    assert cluster.wait_exit("late")
+    assert "binds the executor to blog" in cluster.log("late")
+
+
+def test_a_certificate_ends_when_the_settings_bind_its_token(world: World):
+    token_id = parse((world.cluster.directory / "new").read_text())[0]
+    unbound = world.callers.certificate(Principal(EXECUTOR, "new-2", joined_with=token_id, bound_at_ms=1))
+
+    assert is_refused(world.callers.client(unbound))

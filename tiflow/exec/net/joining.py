@@ -14,15 +14,23 @@ from msgspec.structs import replace
 from tiflow.base.addresses import format_address, parse_address
 from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import OWN_TLS
-from tiflow.errors import InvalidArgument, OutcomeUnknown, PermissionDenied, TiflowError, Unauthenticated, Unavailable
+from tiflow.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    OutcomeUnknown,
+    PermissionDenied,
+    TiflowError,
+    Unauthenticated,
+    Unavailable,
+)
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.net import known_masters
-from tiflow.rpc.api.access import IssueCertificate
+from tiflow.rpc.api.access import GetCaller, IssueCertificate
 from tiflow.rpc.to_masters import MasterChannel
 from tiflow.security import tokens
 from tiflow.security.certificates import hosts_of, is_key_of, is_signed_by, prove_renewal, public_key_of
 from tiflow.security.files import check_trusted, write_file
-from tiflow.security.principal import EXECUTOR
+from tiflow.security.principal import EXECUTOR, is_within
 from tiflow.security.tls import Tls, covers, trust_on_first_use
 
 CALL_S = 3.0
@@ -60,6 +68,8 @@ class Enrollment:
     def wait(self) -> Tls:
         """Return a valid certificate. Without one, wait for a master and a token. Raises Rejected, OSError."""
         has_asked = False
+        if self._fits() and self._has_token():
+            self._check_binding()
         while not self._fits():
             try:
                 self._obtain(self._masters)
@@ -106,6 +116,25 @@ class Enrollment:
                     self._ask_for_token(str(error))
                 if not isinstance(error, Unavailable):  # after an outage, the next session may need the certificate
                     pause_s = min(2 * pause_s, RETRY_S_MAX)
+
+    def _check_binding(self) -> None:
+        """Raise FailedPrecondition if a new token was meant to bind this executor, which would silently keep its wider
+        certificate. That certificate must stay, because only with it can the executor hand over its data."""
+        own = self._tls.own()[1]
+        try:
+            token = tokens.read_token(str(self._token_file), "token-file")
+            if tokens.parse(token)[0] == own.joined_with:
+                return
+            with MasterChannel(self._masters, CALL_S, tls=Tls(self._tls.ca_path), token=token) as channel:
+                wanted = channel.call(GetCaller()).projects
+        except TiflowError:  # for example, the token has expired
+            return
+        if wanted and not is_within(own.projects, wanted):
+            raise FailedPrecondition(
+                f"token-file = {self._token_file}: binds the executor to {', '.join(wanted)}, but its data directory "
+                "has a certificate for more projects; start it without this token, drain it, and then use the token "
+                "with an empty data directory"
+            )
 
     def _ask_for_token(self, reason: str) -> None:
         log.warning(

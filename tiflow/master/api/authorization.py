@@ -25,7 +25,7 @@ from tiflow.rpc.executor_calls import REPLIES
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
 from tiflow.security import rights
-from tiflow.security.principal import CALLER, EXECUTOR, SUBMITTER, Principal
+from tiflow.security.principal import CALLER, EXECUTOR, SUBMITTER, Principal, is_within
 from tiflow.security.rights import Right
 from tiflow.spec import names
 
@@ -208,15 +208,11 @@ def check_hello(state: State, executor: Principal, hello: pb.Hello) -> None:
             f"the data directory belongs to executor {known.name}, and the certificate to {executor.name}; "
             f"{_how_to_keep(known.name)}; or use an empty data directory, without the stored results and logs"
         )
-    if known is not None and executor.projects and not _is_within(known.binding, executor.projects):
+    if known is not None and executor.projects and not is_within(known.binding, executor.projects):
         raise PermissionDenied(
             f"the data directory of executor {known.name} may hold data of other projects than "
             f"{', '.join(executor.projects)}; drain the executor, and use an empty data directory"
         )
-
-
-def _is_within(binding: tuple[str, ...], projects: tuple[str, ...]) -> bool:
-    return bool(binding) and set(binding) <= set(projects)
 
 
 def _how_to_keep(name: str) -> str:

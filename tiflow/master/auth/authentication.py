@@ -30,6 +30,7 @@ from tiflow.security.principal import (
     USER,
     VIEWER,
     Principal,
+    is_within,
 )
 from tiflow.spec import names
 from tiflow.spec.model import BY_CHARS_MAX
@@ -262,6 +263,9 @@ class Authenticator:
             for project in principal.projects:
                 if _was_deleted(state, project, principal):
                     return _has_ended(principal, f"is older than the deletion of the project {project}")
+            origin = self.tokens.get(principal.joined_with)
+            if origin and origin.projects and not is_within(principal.projects, origin.projects):
+                return _has_ended(principal, f"has more projects than its token {origin.id} has now")
             ended = principal.joined_with and state.revoked_names.get(f"*/{principal.joined_with}")
             if ended and principal.key_id not in ended.spared_keys:
                 return _has_ended(principal, f"has come from the token {principal.joined_with}, which was revoked")

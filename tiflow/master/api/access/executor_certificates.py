@@ -59,16 +59,16 @@ class JoinService:
         revoked_names = state.revoked_names
         principal = self._authenticator.check(principal)  # it may have been revoked in the meantime
         key_digest = hashlib.sha256(request.public_key).digest()
+        revoked_at_ms = revoked_names[name].at_ms if name in revoked_names else 0
         if principal.proof == RENEWAL and principal.expires_at_ms <= self._proposer.wall_ms():
             check_may_return(state, principal, key_digest)
-        elif principal.kind == EXECUTOR and not principal.bound_at_ms:
+        elif principal.issued_at_ms == revoked_at_ms + 1 and not principal.bound_at_ms:  # masters have signed it
             _check_is_listed(state, principal)
         if f"{name}/{principal.proof_id}" in revoked_names:
             raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new token")
         key = load_public_key(request.public_key)
         # `issued_at_ms` does not come from a clock: the certificate must count as older than any revocation that has
         # not been applied yet.
-        revoked_at_ms = revoked_names[name].at_ms if name in revoked_names else 0
         executor = replace(_joined_as(state, principal, name), issued_at_ms=revoked_at_ms + 1)
         # a renewal never expires before the certificate that it replaces, even if this clock is behind
         left_s = 0.0
