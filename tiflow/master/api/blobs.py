@@ -146,7 +146,8 @@ class BlobService:
     def _adopt(self, replicator: BlobReplicator, key: Key, request: KeepBlobs) -> None:
         assert request.result is not None
         job = self._context.state.calls.get(request.result.job_uid)
-        is_there = request.result.executor in self._context.leader.sessions
+        session = self._context.leader.sessions.get(request.result.executor)
+        is_there = session is not None and session.sees(key.project)
         if job and job.request.project == key.project and is_there and not replicator.is_copying(key):
             replicator.adopt(key, request.result)
 
@@ -269,11 +270,14 @@ class BlobService:
         session = self._context.leader.sessions.get(request.holder)
         if principal.kind == EXECUTOR:
             is_other = session is not None and principal.proof == "certificate" and session.name != principal.name
+            if session is not None and principal.projects:  # two certificates can have the same name
+                binding = self._context.state.executors[request.holder].binding
+                is_other |= not (binding and all(map(principal.sees, filter(None, binding))))
             if is_other or request.holder in self._masters:
                 raise PermissionDenied(f"{principal} may only report its own data")
         if session is None and request.holder not in self._masters:
             raise Unavailable("this executor is not connected to the leader")
-        orders = replicator.take_report(request)
+        orders = replicator.take_report(request, principal.projects)
         if orders.remove:
             await self._context.read()  # a newer leader may need them
         return orders

@@ -5,8 +5,8 @@ a schedule or an unfinished job refers to it, or while it is a recent result of 
 quota of their project. The other blobs of ended jobs are evicted to make room for needed blobs of the same project.
 Spare blobs are also evicted when a disk is full.
 
-There may be a million blobs, but only a few combinations of holders and uses. The blobs with one combination form a
-`BlobGroup`, so questions about copies are answered once for each group.
+There may be a million blobs, but only a few combinations of projects, holders and uses. The blobs with one
+combination form a `BlobGroup`, so questions about copies are answered once for each group.
 """
 
 from collections import Counter, defaultdict
@@ -55,6 +55,8 @@ class Inventory(Struct, eq=False):
     size_bytes: int = 0
     is_leaving: bool = False
     is_forgotten: bool = False
+    binding: tuple[str, ...] = ()  #: the projects of a bound executor
+    projects: set[str] = field(default_factory=set)  #: includes all projects that have blobs there
     to_remove: set[BlobId] = field(default_factory=set)
     wanted: set[Key] = field(default_factory=set)  #: see `Orders.wanted`
     absent: set[Key] = field(default_factory=set)  #: the blobs that the holder has denied having during its listing
@@ -65,6 +67,10 @@ class Inventory(Struct, eq=False):
             return False
         return self.restarts < RESTARTS_MAX or now_s < self.listing_since_s + LISTING_S_MAX
 
+    def sees(self, project: str) -> bool:
+        """Whether the holder may be asked about the blobs of a project, and is believed if it claims to have one."""
+        return not self.binding or project in self.binding
+
     def end_listing(self) -> None:
         self.listing_since_s = None
         self.wanted.clear()
@@ -72,20 +78,21 @@ class Inventory(Struct, eq=False):
 
 
 class _Traits(NamedTuple):
+    project: str
     inventories: frozenset[Inventory] = frozenset()
     use: Use = Use.NONE
     is_scheduled: bool = False
     was_evicted: bool = False
 
     def at(self, inventories: frozenset[Inventory]) -> "_Traits":
-        return _Traits(inventories, self.use, self.is_scheduled, self.was_evicted)
+        return _Traits(self.project, inventories, self.use, self.is_scheduled, self.was_evicted)
 
 
 class BlobGroup:
-    """The blobs that have the same holders, and are kept for the same reason. `keys` is in the order of joining."""
+    """The blobs of a project that have the same holders and the same use. `keys` is in the order of joining."""
 
     def __init__(self, traits: _Traits) -> None:
-        self.traits = traits
+        self.traits, self.project = traits, traits.project
         self.keys: dict[BlobId, None] = {}
         self.holders = {inventory.holder for inventory in traits.inventories if not inventory.is_forgotten}
         #: A blob that no sweep has seen yet has at least `Use.RETRY`, so it is not removed.
@@ -165,7 +172,7 @@ class Catalog:
         if entry is None:
             project, (sha256, size_bytes) = key
             key = intern(project), (sha256, size_bytes)
-            entry = self.entries[key] = CatalogEntry(key, self._group(_Traits()))
+            entry = self.entries[key] = CatalogEntry(key, self._group(_Traits(key[0])))
             entry.group.keys[key] = None
         return entry
 
@@ -262,7 +269,7 @@ class Catalog:
         """Record why a blob is kept, and when its last job ended. Without that time, the quota cannot evict it."""
         traits = entry.group.traits
         was_evicted = traits.was_evicted and Use.NONE < use < Use.ACTIVE
-        self._move(entry, _Traits(traits.inventories, use, is_scheduled, was_evicted))
+        self._move(entry, _Traits(traits.project, traits.inventories, use, is_scheduled, was_evicted))
         self._count_evictable(entry, -1)
         entry.rank = None
         if Use.NONE < use < Use.RESULT and ended_at_ms is not None:
@@ -299,7 +306,8 @@ class Catalog:
     def unanswered(self, key: Key, listings: Iterable[Inventory]) -> Iterator[Inventory]:
         """Yield the holders among `listings` that have not said yet whether they have a blob."""
         holders = self.holders(*key)
-        return (one for one in listings if one.holder not in holders and key not in one.absent)
+        asked = (one for one in listings if one.sees(key.project))
+        return (one for one in asked if one.holder not in holders and key not in one.absent)
 
     def ask(self, key: Key, listings: Iterable[Inventory]) -> bool:
         """Ask the holders in `listings` whether they have a blob. Return whether all of them have answered."""
@@ -346,11 +354,12 @@ class Catalog:
             return
         traits = entry.group.traits.at(entry.group.traits.inventories | {inventory})
         if not entry.holders or entry.use is Use.NONE:  # it stays until a later sweep has seen it
-            traits = _Traits(traits.inventories, max(traits.use, Use.RETRY), traits.is_scheduled)
+            traits = _Traits(traits.project, traits.inventories, max(traits.use, Use.RETRY), traits.is_scheduled)
             entry.touched_s = now_s
             self.backlog.add(entry.id)
         entry.was_stored = True
         self._move(entry, traits)
+        inventory.projects.add(entry.project)
         inventory.blobs += 1
         inventory.size_bytes += key.blob.size_bytes
 

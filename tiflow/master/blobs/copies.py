@@ -1,6 +1,6 @@
 """Decides which holders get the copies of a blob. No I/O."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from tiflow.daemon.pacing import in_slices
@@ -16,37 +16,55 @@ class CopyTarget(NamedTuple):
     machine: str
     is_master: bool
     size_bytes: int
+    projects: tuple[str, ...] = ()  #: see `Dedication.projects`
+
+    def takes(self, project: str) -> bool:
+        return not self.projects or project in self.projects
 
 
 class Places:
-    """The executors and masters that can store copies of blobs now. `live` names those with recent reports."""
+    """The executors and masters that can store copies of blobs now. `live` names those with recent reports.
+
+    An executor that is dedicated to other projects is no place for a blob. Neither its copy nor its machine counts.
+    """
 
     def __init__(self, places: Mapping[str, CopyTarget], live: Collection[str]) -> None:
         self.all, self.live = places, live
-        self._copies = min(COPIES, len(places))
-        self._machines = min(COPIES, len({place.machine for place in places.values()}))
+        self._goals: dict[str, tuple[int, int]] = {}
+
+    def _goal(self, project: str) -> tuple[int, int]:
+        """Return how many copies the blobs of a project need, and on how many machines."""
+        if project not in self._goals:
+            machines = [place.machine for place in self.all.values() if place.takes(project)]
+            self._goals[project] = min(COPIES, len(machines)), min(COPIES, len(set(machines)))
+        return self._goals[project]
 
     def layout(self) -> object:
         """Return a summary of the holders and their machines. When it changes, cached answers of `is_safe` are
         stale."""
-        return self._copies, self._machines, {(place.holder, place.machine) for place in self.of(self.all)}
+        projects = {""}.union(*(place.projects for place in self.all.values()))  # "": all other projects
+        live = {(one.holder, one.machine, one.projects) for one in self.all.values() if one.holder in self.live}
+        return {project: self._goal(project) for project in projects}, live
 
-    def of(self, holders: Iterable[str]) -> list[CopyTarget]:
-        return [self.all[holder] for holder in holders if holder in self.all and holder in self.live]
+    def of(self, group: BlobGroup, without: str = "") -> list[CopyTarget]:
+        """Return the places that have a copy that counts."""
+        places = (self.all[holder] for holder in group.holders if holder in self.all and holder in self.live)
+        return [place for place in places if place.holder != without and place.takes(group.project)]
 
     def is_safe(self, group: BlobGroup, without: str = "") -> bool:
         """Whether the blobs would survive the loss of any one machine, provided that the cluster has several. A
         schedule's blobs must also survive the loss of all executors."""
-        copies = self.of(group.holders - {without})
+        copies = self.of(group, without)
         if group.is_scheduled and not any(place.is_master for place in copies):
             return False
-        return len(copies) >= self._copies and len({place.machine for place in copies}) >= self._machines
+        count, machines = self._goal(group.project)
+        return len(copies) >= count and len({place.machine for place in copies}) >= machines
 
     def candidates(self, group: BlobGroup) -> list[CopyTarget]:
         """Return the places where a copy would make the blobs safer. Executors and emptier places come first."""
-        copies = self.of(group.holders)
-        used = {place.machine for place in copies} if self._machines > 1 else set()
-        found = [place for place in self.all.values() if place not in copies]
+        copies, (_, machines) = self.of(group), self._goal(group.project)
+        used = {place.machine for place in copies} if machines > 1 else set()
+        found = [place for place in self.all.values() if place not in copies and place.takes(group.project)]
         if group.is_scheduled and not any(place.is_master for place in copies):
             return sorted(
                 (one for one in found if one.is_master), key=lambda one: (one.machine in used, one.size_bytes)
@@ -55,14 +73,15 @@ class Places:
             (one for one in found if one.machine not in used), key=lambda one: (one.is_master, one.size_bytes)
         )
 
-    def first_holders(self, accepts: Callable[[str], bool], preferred: str = "") -> list[str]:
+    def first_holders(self, project: str, accepts: Callable[[str], bool], preferred: str = "") -> list[str]:
         """Choose where to store a new blob: on `preferred` first, then on executors, the emptiest first."""
         chosen: list[CopyTarget] = []
+        count, machines = self._goal(project)
         for place in sorted(
             self.all.values(), key=lambda one: (one.holder != preferred, one.is_master, one.size_bytes)
         ):
-            is_beside_copy = self._machines > 1 and any(one.machine == place.machine for one in chosen)
-            if len(chosen) < self._copies and not is_beside_copy and accepts(place.holder):
+            is_beside_copy = machines > 1 and any(one.machine == place.machine for one in chosen)
+            if len(chosen) < count and not is_beside_copy and place.takes(project) and accepts(place.holder):
                 chosen.append(place)
         return [place.holder for place in chosen]
 

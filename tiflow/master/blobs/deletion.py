@@ -1,8 +1,9 @@
 """Decides which blobs are deleted. No I/O; times are arguments.
 
-A blob is deleted for one of three reasons: nothing refers to it any more (`update_use`), it belongs to an ended job
-and its project exceeds its quota (`discard_over_quota`), or the disk of its holder is full (`take_removals`). The
-sweeps of `replicator` only mark blobs. A holder learns what to delete from the reply to its next report.
+A blob is deleted for one of four reasons: nothing refers to it any more (`update_use`), it belongs to an ended job
+and its project exceeds its quota (`discard_over_quota`), the disk of its holder is full (`take_removals`), or its
+holder is dedicated to other projects (`take_handed_over`). The sweeps of `replicator` only mark blobs. A holder
+learns what to delete from the reply to its next report.
 """
 
 import heapq
@@ -11,7 +12,7 @@ from itertools import groupby, islice
 from operator import attrgetter
 
 from tiflow.daemon.pacing import in_slices
-from tiflow.master.blobs.catalog import BlobGroup, Catalog, CatalogEntry
+from tiflow.master.blobs.catalog import BlobGroup, Catalog, CatalogEntry, key_of
 from tiflow.master.blobs.uses import Need
 from tiflow.sched.actions.quotas import data_quota
 from tiflow.sched.state.state import State
@@ -94,6 +95,21 @@ def take_removals(
         if entry.use is Use.SPARE:
             catalog.note_eviction(entry)
         catalog.remove_copy(holder, entry.id)
+    return keys
+
+
+def take_handed_over(
+    catalog: Catalog, holder: str, projects: Container[str], is_safe: Callable[[BlobGroup], bool], count: int
+) -> list[Key]:
+    """Return up to `count` blobs that an executor must remove because it is dedicated to `projects`, and stop
+    counting them as copies. They are other projects' blobs that are safe elsewhere, or were evicted before."""
+    groups = catalog.groups_of(holder)
+    catalog.inventories[holder].projects = {group.project for group in groups}
+    foreign = (group for group in groups if group.project not in projects and group.use is not Use.NONE)
+    ids = (id for group in foreign if not group.wants_copies or is_safe(group) for id in group.keys)
+    keys = list(map(key_of, islice(ids, count)))
+    for key in keys:
+        catalog.remove_copy(holder, key)
     return keys
 
 

@@ -98,8 +98,8 @@ class BlobReplicator:
         self.transfers = Transfers()
         self.awaited_results: Callable[[str], int] = lambda holder: 0  #: see `ResultCopier.awaited_rows`
         self._calls, self._pushes = Scope("blob copies"), Scope("blob pushes")
-        #: by holder: until when it gets no copies of at least some size, and why
-        self._failures: dict[str, tuple[float, int, TiflowError]] = {}
+        #: by holder and project ("": all): until when it gets no copies of at least some size, and why
+        self._failures: dict[str, dict[str, tuple[float, int, TiflowError]]] = {}
         self._extra_sweep_s = 0.0  #: see `sweep_for_room`
 
     async def run(self) -> NoReturn:
@@ -151,7 +151,8 @@ class BlobReplicator:
         holders = set(self.catalog.holders(*key))
         if monotonic() < self._began_s + FORGET_S:
             everyone = {*self.masters, *self._replica.state.index.executors.values()}
-            holders |= everyone - self.catalog.inventories.keys()
+            unknown = everyone - self.catalog.inventories.keys()
+            holders |= {one for one in unknown if key.project in (self._dedication(one) or (key.project,))}
         return {holder for holder in holders if not self.is_down(holder)}
 
     def sources(self, key: Key, live: Collection[str]) -> list[str]:
@@ -170,6 +171,11 @@ class BlobReplicator:
     def awaits_executors(self) -> bool:
         return not self._has_met_holders and len(self._sessions) < min(2, len(self._replica.state.index.executors))
 
+    def _dedication(self, holder: str) -> tuple[str, ...]:
+        """Return the only projects whose copies a holder takes, or () if it takes all."""
+        executor = None if holder in self.masters else self._replica.state.executors.get(holder)  # it chose its uid
+        return executor.dedication.projects if executor and executor.dedication else ()
+
     def places(self) -> Places:
         state, inventories, sessions = self._replica.state, self.catalog.inventories, self._sessions
         since_s = monotonic() - self._interval_s - SILENT_S
@@ -185,7 +191,8 @@ class BlobReplicator:
             if session.machine and not (
                 session.draining or session.name in state.drains or (inventory and inventory.is_leaving)
             ):
-                places[uid] = CopyTarget(uid, session.machine, False, inventory.size_bytes if inventory else 0)
+                size_bytes = inventory.size_bytes if inventory else 0
+                places[uid] = CopyTarget(uid, session.machine, False, size_bytes, self._dedication(uid))
         for address in masters:
             inventory, host = inventories.get(address), address_host(address)
             if inventory:
@@ -224,7 +231,7 @@ class BlobReplicator:
         executor = self._replica.state.executors.get(holder)
         return f"executor {executor.name}" if executor else f"master {holder}"
 
-    def take_report(self, report: ReportBlobs) -> Orders:
+    def take_report(self, report: ReportBlobs, binding: tuple[str, ...] = ()) -> Orders:
         """Record a holder's blobs, and return its orders. Raises Unavailable if it has missed a restore."""
         catalog, holder, now_s = self.catalog, report.holder, monotonic()
         if report.history != self._replica.state.lineage(self._replica.raft.cluster_id)[-1].id:
@@ -234,20 +241,26 @@ class BlobReplicator:
             inventory = catalog.begin_inventory(holder, report.series, report.machine, now_s)
         if inventory is None or inventory.series != report.series:
             return Orders(is_known=False)
-        inventory.seen_s, inventory.is_leaving = now_s, report.is_leaving
+        inventory.seen_s, inventory.is_leaving, inventory.binding = now_s, report.is_leaving, binding
         if len(report.added) + len(report.removed) < BLOBS_PER_REQUEST and not report.has_paused_listing:
             inventory.end_listing()
         elif inventory.listing_since_s is not None and len(inventory.absent) < INVENTORY_MAX:
             inventory.absent.update(report.removed)
         if inventory.blobs < INVENTORY_MAX:
             for key in report.added:
-                catalog.add_copy(holder, key, now_s)
+                if inventory.sees(key.project):
+                    catalog.add_copy(holder, key, now_s)
         for key in report.removed:
             catalog.remove_copy(holder, key)
         self.transfers.note_report(holder, report.added, report.removed)
         lacks_bytes = report.lacks_bytes if now_s >= self._settled_s else 0
         places = self.places() if lacks_bytes else Places({}, ())
         remove = deletion.take_removals(catalog, holder, lacks_bytes, partial(places.is_safe, without=holder))
+        projects = self._dedication(holder)
+        # a new leader sees too few places at first, and would take one copy for enough
+        if projects and not inventory.projects.issubset(projects) and self._has_met_holders:
+            count = BLOBS_PER_REQUEST - len(remove)
+            remove += deletion.take_handed_over(catalog, holder, projects, self.places().is_safe, count)
         awaited = self.awaited_copies(holder) if report.awaits_copies else 0
         orders = Orders(True, int(self._interval_s * 1e3), tuple(remove), awaited)
         if inventory.listing_since_s is None:
@@ -281,14 +294,22 @@ class BlobReplicator:
         is_master = holder in self.masters
         if is_master and self._swept_s < inventory.began_s:
             return 1
-        failures = (self._failures[one] for one in self._failures if one in places.all)
-        is_failing = any(monotonic() < until_s + FAILING_S for until_s, _, _ in failures)
+        failing = {  # "": all projects
+            project
+            for one in self._failures.keys() & places.all.keys()
+            for only, (until_s, _, _) in self._failures[one].items()
+            if monotonic() < until_s + FAILING_S
+            for project in ((only,) if only else places.all[one].projects or ("",))
+        }
         groups = catalog.groups_of(holder)
         if is_master:
             groups = [group for group in catalog.groups.values() if not group.holders.isdisjoint(places.live)]
         lacking = [group for group in groups if group.wants_copies and not places.is_safe(group)]
-        if is_failing:
-            lacking = [one for one in lacking if one.use > Use.SPARE and (is_master or not places.of(one.holders))]
+        lacking = [
+            one
+            for one in lacking
+            if failing.isdisjoint(("", one.project)) or (one.use > Use.SPARE and (is_master or not places.of(one)))
+        ]
         return max(sum(len(group.keys) for group in lacking), int(inventory.listing_since_s is not None))
 
     # ---- copies
@@ -297,7 +318,7 @@ class BlobReplicator:
         """Return the holder for the next copy. If all candidates have failed recently, raise their errors."""
         errors: list[TiflowError] = []
         for place in places.candidates(group):
-            error = self._recent_failure(place.holder, size_bytes)
+            error = self._recent_failure(place.holder, group.project, size_bytes)
             if error is not None:
                 errors.append(error)
             elif place.holder not in avoid:
@@ -305,17 +326,17 @@ class BlobReplicator:
         kind = NoSpace if any(isinstance(error, NoSpace) for error in errors) else NotFound
         raise kind("; ".join(map(str, errors[:3])) or "no executor or master accepts it")
 
-    def _recent_failure(self, holder: str, size_bytes: int) -> TiflowError | None:
-        until_s, from_bytes, error = self._failures.get(holder, (0.0, 0, None))
-        if monotonic() < until_s and size_bytes >= from_bytes:
-            return error
+    def _recent_failure(self, holder: str, project: str, size_bytes: int) -> TiflowError | None:
+        for only, (until_s, from_bytes, error) in self._failures.get(holder, {}).items():
+            if only in ("", project) and monotonic() < until_s and size_bytes >= from_bytes:
+                return error
         return None
 
-    def note_failure(self, holder: str, size_bytes: int, error: TiflowError) -> None:
+    def note_failure(self, holder: str, size_bytes: int, error: TiflowError, project: str = "") -> None:
         if not isinstance(error, NoSpace):
             size_bytes, error = 0, NotFound(f"{self.name(holder)}: {error}")
         backoff_s = NO_SPACE_S if size_bytes else BACKOFF_S
-        self._failures[holder] = monotonic() + backoff_s, size_bytes, error
+        self._failures.setdefault(holder, {})[project] = monotonic() + backoff_s, size_bytes, error
         log.warning("blobs_not_stored", throttle="blobs_not_stored", reason=str(error))
 
     def is_copying(self, key: Key) -> bool:
@@ -332,7 +353,9 @@ class BlobReplicator:
         new = {Key(project, part.blob): part for part in parts}
         new = {key: part for key, part in new.items() if self._lacks_copy(key, places)}
         size_bytes = sum(len(part.data) for part in new.values())
-        holders = places.first_holders(lambda holder: self._recent_failure(holder, size_bytes) is None, preferred)
+        holders = places.first_holders(
+            project, lambda one: not self._recent_failure(one, project, size_bytes), preferred
+        )
         if not (new and holders):
             transfers.push_turns.release()
             return
@@ -439,7 +462,9 @@ class BlobReplicator:
         except TiflowError as error:
             # the failure of a source must not keep the target from copying from another source
             if request.source is not None and not self.is_down(request.source.holder):
-                self.note_failure(request.holder, size_bytes, error)
+                # a bound source may fail on purpose, which must not close the target to other projects
+                project = request.project if self._dedication(request.source.holder) else ""
+                self.note_failure(request.holder, size_bytes, error, project)
         finally:
             self.transfers.end([Key(request.project, blob) for blob in request.blobs])
 
@@ -583,7 +608,7 @@ class BlobReplicator:
         inventories = self.catalog.inventories
         for group in unsafe:
             live = {holder for holder in group.holders if holder in places.live}
-            is_leaving = any(inventories[holder].is_leaving for holder in live) or (live and not places.of(live))
+            is_leaving = any(inventories[holder].is_leaving for holder in live) or (live and not places.of(group))
             if is_leaving or not listings:
                 yield from group.keys if live else ()
             elif live or group.use is Use.ACTIVE:  # the census needs the answers for active blobs that seem lost

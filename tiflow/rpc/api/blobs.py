@@ -48,7 +48,7 @@ class KeepResult(Request[BlobPinStatus], frozen=True):
     Repeat the request until the blob is safe. Raises FailedPrecondition if the job no longer needs the result.
     """
 
-    right = Right(also=(EXECUTOR,), is_routine=True)
+    right = Right(also=(EXECUTOR,), is_routine=True, is_filtered=True)
     if_unanswered = SAFE
     fence: Count
     blob: Blob
@@ -104,7 +104,7 @@ class ReportBlobs(Request[Orders], frozen=True):
     BLOBS_PER_REQUEST blobs, or sets `has_paused_listing`.
     """
 
-    right = Right(also=(EXECUTOR,))
+    right = Right(also=(EXECUTOR,), is_filtered=True)
     reads = True
     holder: Text
     history: Name  #: the history that the blobs belong to; a leader with another history refuses the report

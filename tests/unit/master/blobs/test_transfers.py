@@ -196,9 +196,9 @@ def test_the_first_holders_are_on_two_machines_and_masters_come_last():
     targets = [("m", "a", True, 0), ("e1", "a", False, 1), ("e2", "b", False, 2), ("e3", "b", False, 3)]
     places = Places({target[0]: CopyTarget(*target) for target in targets}, ())
 
-    assert places.first_holders(bool) == ["e1", "e2"]
-    assert places.first_holders(bool, preferred="e3") == ["e3", "e1"]
-    assert places.first_holders(lambda holder: holder != "e1") == ["e2", "m"]
+    assert places.first_holders("p", bool) == ["e1", "e2"]
+    assert places.first_holders("p", bool, preferred="e3") == ["e3", "e1"]
+    assert places.first_holders("p", lambda holder: holder != "e1") == ["e2", "m"]
 
 
 def put_of(data: bytes) -> PutBlobs:
