@@ -17,11 +17,12 @@ import structlog
 from tiflow import __version__
 from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon import log as logging_setup
+from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.tasks import Scope, at_most
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.context import ExecutorContext
-from tiflow.exec.data import layout
+from tiflow.exec.data import binding, layout
 from tiflow.exec.data.attempts import AttemptStore
 from tiflow.exec.data.copy_detection import installation, location
 from tiflow.exec.data.disk_monitor import DiskMonitor
@@ -70,6 +71,7 @@ LATE_HANDOVER_S_MAX = 30.0  #: time to report and hand over after the wait for t
 EXIT_S = 15.0  #: time that the last steps of a shutdown need, once the grace periods of the tasks are over
 WAIT_LOG_S = 30.0  #: time between two log lines about the tasks that a shutdown waits for
 LOGGED_JOBS_MAX = 20
+BINDING_S = 2.0  #: how often the projects in the certificate are checked
 
 log = structlog.get_logger()
 
@@ -218,13 +220,27 @@ class ExecutorProcess:
         """Run the tasks that the leader assigns until a signal arrives, and then drain."""
         tasks = self._context.tasks
         connected = tasks.spawn(self._session.run(), expected=(TiflowError, OSError))
-        await asyncio.wait([connected, tasks.spawn(self._signals.acquire())], return_when=asyncio.FIRST_COMPLETED)
+        rebound = tasks.spawn(self._watch_binding(), expected=(TiflowError, OSError))
+        signaled = tasks.spawn(self._signals.acquire())
+        await asyncio.wait([connected, rebound, signaled], return_when=asyncio.FIRST_COMPLETED)
+        signaled.cancel()  # the drain needs the next signal
         if connected.done():
             connected.result()  # raises: the leader rejects this executor, or the data directory is unusable
         await self._drain()
         await self._session.close()
         async with at_most(1.0):
             await connected
+        if rebound.done():
+            rebound.result()
+
+    async def _watch_binding(self) -> None:
+        """Raise once a new certificate has a binding with which this executor would refuse to start."""
+        context, tls, checked = self._context, self._startup.tls, None
+        while tls is not None:
+            if (current := binding.Binding.of(tls.own()[1])) != checked:
+                await asyncio.to_thread(binding.claim, context.config, context.data_dir, checked := current)
+            await next_round(BINDING_S)
+        await asyncio.Future()
 
     # ---- stop
 

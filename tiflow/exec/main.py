@@ -27,6 +27,7 @@ from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data
 from tiflow.daemon import eventloop
 from tiflow.daemon import log as logging_setup
 from tiflow.errors import FailedPrecondition
+from tiflow.exec.data import binding
 from tiflow.exec.data.copy_detection import location
 from tiflow.exec.dev.protocol import DevSettings
 from tiflow.exec.linux import capacity, cgroups, gpus, procs
@@ -88,6 +89,7 @@ def _run(config: ExecutorConfig, config_path: str, dev: DevSettings | None) -> i
             from tiflow.exec import executor
 
             tls, enrollment = _tls(config, data_dir)
+            binding.claim(config, data_dir, binding.Binding.of(tls.own()[1]) if tls else binding.Binding())
             config = replace(config, name=_name(config, tls))
             if enrollment is not None:
                 config = replace(config, advertise_addr=enrollment.address)

@@ -20,6 +20,7 @@ paths.
     disk_space           removes old logs and unused caches, and finds the projects that use too much of the disk
     set_aside            sets aside the data of jobs that belong to another cluster, or to another history of this
                          cluster
+    binding              refuses a directory or a store with other projects' data, if the executor is bound
     copy_detection       distinguishes a restarted executor from one that was started on a copy of its directory
 
 Tasks control the content of their sandboxes, so the code that reads a sandbox expects links, pipes and concurrent

@@ -6,6 +6,7 @@
     logs/<job uid>/<index>.<attempt>.out, .err           long logs; see `logs`
     logs/workers.log                                     output of worker processes outside of tasks
     results/, files/, logs/<job uid>.<history>           data of other clusters; see `set_aside`
+    binding.json                                         the projects of a bound executor; see `binding`
     histories.json                                       see `set_aside`
     index/jobs.db, changes.<number>, ballast             short logs, and what the directories above hold; see `index`
     work/<sandbox>/                                      the only directory that a task's process can use
