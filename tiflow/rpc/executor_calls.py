@@ -67,9 +67,16 @@ def read_error(failure: CallError) -> TiflowError:
     return error if is_ours(failure) else Unavailable(str(error))
 
 
-def alive_first(executors: tuple[ExecutorInfo, ...], first: str) -> list[ExecutorInfo]:
-    """Return the executors that are not gone, beginning with the one whose name or uid is `first`."""
-    return sorted((one for one in executors if one.state != "gone"), key=lambda one: first not in (one.name, one.uid))
+def alive_first(executors: tuple[ExecutorInfo, ...], first: str, project: str) -> list[ExecutorInfo]:
+    """Return the executors that are not gone, beginning with the one whose name or uid is `first`. Executors that are
+    bound to other projects are left out, because they could invent an answer."""
+    trusted = (one for one in executors if not one.bound_projects or project in one.bound_projects)
+    return sorted((one for one in trusted if one.state != "gone"), key=lambda one: first not in (one.name, one.uid))
+
+
+def store_readers(executors: tuple[ExecutorInfo, ...], first: str = "") -> list[ExecutorInfo]:
+    """Return some executors to ask for a result in the shared store. Bound executors have no access to that store."""
+    return alive_first(executors, first, project="")[:STORE_READERS_MAX]
 
 
 def at_attempt(task: TaskInfo, events: Sequence[AttemptEvent], attempt: int) -> TaskInfo:

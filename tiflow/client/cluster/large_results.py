@@ -32,7 +32,7 @@ from tiflow.rpc.api.blobs import ReadResult
 from tiflow.rpc.api.cluster import GetResultStore
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import RerunLost
-from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
+from tiflow.rpc.executor_calls import store_readers
 from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.to_executors import DamagedResult, ExecutorChannels
 from tiflow.rpc.to_masters import MasterChannel
@@ -281,7 +281,7 @@ class Fetcher:
                 return found
         self._store_reader = None
         executors = self._masters.call(ListExecutors(), wait=self._wait)
-        readers = alive_first(executors, kept.row.executor)[:STORE_READERS_MAX]
+        readers = store_readers(executors, kept.row.executor)
         reason = "" if readers else "it cannot be read from here, and no executor is alive"
         for executor in readers:
             try:

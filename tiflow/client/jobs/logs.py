@@ -57,7 +57,10 @@ def read_logs(
         task = _task(masters, id, request, wait)
         unanswered: Unavailable | None = None
         preferred = task.executor if task is not None else ""
-        for executor in alive_first(masters.call(ListExecutors(), wait=wait), preferred):
+        executors, project = masters.call(ListExecutors(), wait=wait), ""
+        if any(one.bound_projects for one in executors):
+            project = masters.call(GetJob(id, uid=request.job_uid), wait=wait).project
+        for executor in alive_first(executors, preferred, project):
             rest = rests.setdefault(executor.uid, copy(request))
             if not rest.offsets:
                 rest.attempt = request.attempt or latest_attempt(task)

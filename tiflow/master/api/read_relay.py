@@ -100,7 +100,7 @@ class ReadRelay:
         """Return the uids of some executors that can read the shared store, which masters never open."""
         if not self._context.config.results.store:
             return []
-        alive = [one.uid for one in self._context.state.executors.values() if one.is_alive]
+        alive = [one.uid for one in self._context.state.executors.values() if one.is_alive and not one.binding]
         return random.sample(alive, min(len(alive), STORE_READERS_MAX))
 
 

@@ -75,7 +75,8 @@ async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator
             task = at_attempt(task, events, request.attempt)
         is_new = task.state == "waiting" and task.attempt <= 1
         executors = () if is_new else await call.ask(ListExecutors())
-        alive, holder = alive_first(executors, task.executor), log_holder(task, request.attempt)
+        project = (await call.ask(GetJob(id))).project if any(one.bound_projects for one in executors) else ""
+        alive, holder = alive_first(executors, task.executor, project), log_holder(task, request.attempt)
         received, unanswered, exact = False, None, copy(request)
         exact.attempt = request.attempt or latest_attempt(task)
         for executor in [one for one in alive if may_have_log(one.name, task, request.attempt)]:

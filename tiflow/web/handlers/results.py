@@ -17,7 +17,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.blobs import ReadResult
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import WatchJob
-from tiflow.rpc.executor_calls import STORE_READERS_MAX, alive_first
+from tiflow.rpc.executor_calls import store_readers
 from tiflow.spec.failures import COPIES_ARE_AWAY, executor_is_away, lost_for_good, with_rerun_remedy
 from tiflow.spec.model import KeptResult, Result, decode_results
 from tiflow.views.records import EndedTasks, JobInfo, JobUpdate
@@ -210,7 +210,7 @@ async def _stored(call: RouteRequest, row: EndedTasks, task: pb.FetchRequest, ke
     with suppress(Unavailable, FailedPrecondition):
         return await _fetch(call, row.executor, "FetchStored", request, kept)
     reason = "no executor is alive"
-    for executor in alive_first(await call.ask(ListExecutors()), "")[:STORE_READERS_MAX]:
+    for executor in store_readers(await call.ask(ListExecutors())):
         try:
             return await _fetch(call, executor.uid, "FetchStored", request, kept)
         except (Unavailable, FailedPrecondition) as error:
