@@ -16,6 +16,7 @@ import tiflow
 from tiflow.python.middleware import IncomingCall, OutgoingCall
 from tiflow.python.snooze import snoozes_in
 from tiflow.sdk.current import stop_reason
+from tiflow.spec.failures import describe
 
 __all__ = ["Tracing"]
 
@@ -43,20 +44,19 @@ class Tracing(tiflow.Middleware):
 
     @contextmanager
     def around(self, attempt: IncomingCall) -> Iterator[None]:
-        current = tiflow.current()
-        attributes = _attributes(attempt.name, "process", "process")
-        attributes |= {"messaging.message.id": current.job_id, "tiflow.attempt": current.attempt}
-        if current.step:
-            attributes["tiflow.step"] = current.step
         with ExitStack() as stack:
-            links = []
-            if attempt.batch:  # it belongs to no single trace, so each caller's trace gets a span of its own
+            # A batch belongs to no single trace, so each caller's trace gets a span of its own.
+            of_calls = [stack.enter_context(self._process(call, _of_attempt(call))) for call in attempt.batch]
+            attributes = _of_attempt(attempt)
+            if attempt.batch:
                 attributes = _attributes(attempt.name, "process", "process")
-                for call in attempt.batch:
-                    span = stack.enter_context(self._process(call, attributes))
-                    links.append(trace.Link(span.get_span_context()))
                 attributes["messaging.batch.message_count"] = len(attempt.batch)
-            yield from _noting_errors(stack.enter_context(self._process(attempt, attributes, links)))
+            links = [trace.Link(span.get_span_context()) for span in of_calls]
+            yield from _noting_errors([stack.enter_context(self._process(attempt, attributes, links)), *of_calls])
+            for span, outcome in zip(of_calls, attempt.result if of_calls and attempt.result else (), strict=False):
+                if isinstance(outcome, Exception) and not snoozes_in(outcome):
+                    span.set_status(trace.StatusCode.ERROR, describe(outcome))
+                    span.set_attribute("error.type", type(outcome).__qualname__)
 
     @contextmanager
     def _process(
@@ -72,19 +72,30 @@ class Tracing(tiflow.Middleware):
             context.detach(token)
 
 
-def _noting_errors(span: trace.Span) -> Iterator[None]:
+def _noting_errors(spans: list[trace.Span]) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
         reason = stop_reason()
-        if reason is None and snoozes_in(error):
-            span.set_attribute("tiflow.snoozed", value=True)
-            return  # the span ends without an error; middleware cannot hide an exception from tiflow
-        if reason is not None:  # OpenTelemetry itself notes only ordinary exceptions
-            span.set_status(trace.StatusCode.ERROR, f"stopped: {reason}")
-        if reason is not None or isinstance(error, Exception):
-            span.set_attribute("error.type", reason or type(error).__qualname__)
-        raise
+        is_snooze = reason is None and snoozes_in(error)
+        for span in spans:
+            if is_snooze:
+                span.set_attribute("tiflow.snoozed", value=True)
+            elif reason is not None or isinstance(error, Exception):
+                span.set_attribute("error.type", reason or type(error).__qualname__)
+            if reason is not None:  # OpenTelemetry itself notes only ordinary exceptions
+                span.set_status(trace.StatusCode.ERROR, f"stopped: {reason}")
+        if not is_snooze:  # else the spans end without an error; middleware cannot hide an exception from tiflow
+            raise
+
+
+def _of_attempt(call: IncomingCall) -> dict[str, str | int]:
+    current = call._attempt or tiflow.current()
+    attributes = _attributes(call.name, "process", "process")
+    attributes |= {"messaging.message.id": current.job_id, "tiflow.attempt": current.attempt}
+    if current.step:
+        attributes["tiflow.step"] = current.step
+    return attributes
 
 
 def _attributes(name: str, operation: str, kind: str) -> dict[str, str | int]:

@@ -104,5 +104,6 @@ if running.own_app().celery:
     middleware.installing_modules[__name__] = None  # native tasks need the application too, to send Celery tasks
     _settings = json.decode(running.own_app().celery, type=CelerySettings)
     _worker = CeleryWorker(os.environ[APP_VARIABLE], _settings)
+    running.initialize_process = _worker.initialize_once
     waits.install(_worker.url)
     _define_all()

@@ -97,13 +97,16 @@ class CeleryWorker:
         pid = os.getpid()
         if self._ready_pid == pid:
             return
-        with self._preparing:
-            if self._initialized_pid != pid:
-                running.as_loading(partial(self._initialize_process, pid))
+        self.initialize_once()
         if signals.worker_ready.receivers:
             running.once_per_version(partial(_send_before_task, signals.worker_ready, self))
         self._ready_pid = pid
         _raise_if_stopped()  # a receiver may have swallowed the stop
+
+    def initialize_once(self) -> None:
+        with self._preparing:
+            if self._initialized_pid != os.getpid():
+                running.as_loading(partial(self._initialize_process, os.getpid()))
 
     def _initialize_process(self, pid: int) -> None:
         if running.is_shared:

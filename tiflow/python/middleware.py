@@ -30,6 +30,7 @@ from tiflow.base.task_variables import task_variables
 from tiflow.errors import InvalidArgument
 from tiflow.python import running
 from tiflow.python.runner import Arguments, Function, layers, name_of
+from tiflow.python.running import AttemptRecord
 from tiflow.python.snooze import snoozes_in
 from tiflow.spec.failures import Retry, cause_of, describe, is_retried
 from tiflow.spec.model import SURROUNDED_BATCHES, RetryPolicy
@@ -100,6 +101,7 @@ class IncomingCall:
     headers: Mapping[str, str]
     result: Any = None
     batch: Sequence["IncomingCall"] = ()
+    _attempt: AttemptRecord | None = field(default=None, repr=False)  #: of a call in a batch
 
 
 class Middleware:
@@ -286,12 +288,12 @@ class _BatchHeaders(dict[str, str]):
 
 
 def surrounded(
-    function: Callable[..., Any], *, is_async: bool = False, batch: Sequence[Mapping[str, str]] = ()
+    function: Callable[..., Any], *, is_async: bool = False, batch: Sequence[AttemptRecord] = ()
 ) -> Callable[..., Any]:
     """Return a callable for `running.run` that makes a call within all middleware.
 
     Args:
-        batch: The headers of each call, if the function takes their items as a list.
+        batch: The attempt of each call, if the function takes their items as a list.
     """
     is_batched = any(hasattr(type(layer), "call_alone") for layer in layers(function))  # `sdk.batches` imports this
     if is_batched and running.follows(SURROUNDED_BATCHES):
@@ -315,12 +317,13 @@ def is_deferred() -> bool:
     return is_set
 
 
-def _incoming(function: object, batch: Sequence[Mapping[str, str]], args: Any, kwargs: Any) -> IncomingCall:
+def _incoming(function: object, batch: Sequence[AttemptRecord], args: Any, kwargs: Any) -> IncomingCall:
     name = name_of(function)
     if not batch:
         return IncomingCall(name, args, kwargs, own_headers())
-    calls = [IncomingCall(name, (item,), {}, headers) for item, headers in zip(args[0], batch, strict=True)]
-    return IncomingCall(name, args, kwargs, _BatchHeaders(shared_headers(batch[0])), batch=calls)
+    items = zip(args[0], batch, strict=True)
+    calls = [IncomingCall(name, (item,), {}, one.headers, _attempt=one) for item, one in items]
+    return IncomingCall(name, args, kwargs, _BatchHeaders(shared_headers(batch[0].headers)), batch=calls)
 
 
 def _is_async_def(function: object) -> bool:
@@ -336,6 +339,7 @@ class _Failure:
 
     def __init__(self, call: IncomingCall) -> None:
         self._call = call
+        self.has_begun = False  #: whether all middleware has let the function begin
         self._error: BaseException | None = None
         self._context: Context | None = None
 
@@ -347,7 +351,7 @@ class _Failure:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         raised = error if error is not None else self._error
-        if self._call.batch and error is not None and self._error is None and self._call.result is None:
+        if self._call.batch and error is not None and not self.has_begun:
             error.add_note(_IN_BATCH)
         if raised is not None and self._context is not None:
             vars(raised)[_CONTEXT] = self._context
@@ -355,12 +359,13 @@ class _Failure:
             raise raised
 
 
-def _call(function: Callable[..., Any], batch: Sequence[Mapping[str, str]], /, *args: Any, **kwargs: Any) -> Any:
+def _call(function: Callable[..., Any], batch: Sequence[AttemptRecord], /, *args: Any, **kwargs: Any) -> Any:
     call = _incoming(function, batch, args, kwargs)
     with _Failure(call) as failure, ExitStack() as stack:
-        for middleware in installed:
-            stack.enter_context(middleware.around(call))
         try:
+            for middleware in installed:
+                stack.enter_context(middleware.around(call))
+            failure.has_begun = True
             call.result = result = running.run(function, *args, **kwargs)
         except BaseException as error:
             failure.note(error)
@@ -369,14 +374,15 @@ def _call(function: Callable[..., Any], batch: Sequence[Mapping[str, str]], /, *
 
 
 async def _call_async(
-    function: Callable[..., Any], batch: Sequence[Mapping[str, str]], /, *args: Any, **kwargs: Any
+    function: Callable[..., Any], batch: Sequence[AttemptRecord], /, *args: Any, **kwargs: Any
 ) -> Any:
     call = _incoming(function, batch, args, kwargs)
     with _Failure(call) as failure:
         async with AsyncExitStack() as stack:
-            for middleware in installed:
-                await stack.enter_async_context(middleware.around_async(call))
             try:
+                for middleware in installed:
+                    await stack.enter_async_context(middleware.around_async(call))
+                failure.has_begun = True
                 call.result = result = await running.run_async(function, *args, **kwargs)
             except BaseException as error:
                 failure.note(error)

@@ -223,6 +223,8 @@ continued_keys: dict[str, str] = {}
 once_per_version: Callable[[Callable[[], object]], object] = operator.call
 #: set by a worker process: calls a function under the time limit for loading, instead of the task's own
 as_loading: Callable[[Callable[[], object]], object] = operator.call
+#: Set by an integration that prepares each process before its first task. The trial of a version calls it too.
+initialize_process: Callable[[], object] = object
 #: set by a worker process: lets the process take no call after the present one
 retire_process: Callable[[], object] = object
 attempt_pid = 0  #: the process that has called the function of the newest attempt, as opposed to its children

@@ -19,7 +19,8 @@ from tiflow.base.durations import duration_ms
 from tiflow.errors import InvalidArgument
 from tiflow.python import middleware
 from tiflow.python.runner import Function, is_async, layers, name_of
-from tiflow.python.running import running_batch
+from tiflow.python.running import AttemptRecord, running_batch
+from tiflow.sdk.current import current
 from tiflow.spec.limit_option import parse_limits
 from tiflow.spec.model import CALLS_PER_WORKER_MAX
 from tiflow.spec.options import Duration, plain
@@ -30,7 +31,7 @@ WAIT = "100ms"  #: the default of `batch_wait`
 WAIT_MS_MAX = 3_600_000
 _ALLOWS_NONE = re.compile(r"\b(None|NoneType|Any|object|Optional|Union|Annotated|Awaitable|Coroutine)\b")
 
-Headers: TypeAlias = Sequence[Mapping[str, str]]
+Attempts: TypeAlias = Sequence[AttemptRecord]
 
 #: the options that a batched function cannot have, each with the reason
 CONFLICTS = {
@@ -92,7 +93,7 @@ class Batched:
         join = join_batch.get()
         if join is not None:
             return join(self, args[0], is_surrounded)
-        return self.call_alone(args[0], [middleware.own_headers()] if is_surrounded else ())
+        return self.call_alone(args[0], [current()] if is_surrounded else ())
 
     def _check_item(self, item: object) -> None:
         """Raise TypeError if the type hint shows that a caller has passed a list of items in place of one item."""
@@ -118,39 +119,47 @@ class Batched:
         copy.is_async = is_async(replacement)
         return copy
 
-    def call_alone(self, item: object, headers: Headers = ()) -> Any:
-        """Run a batch of one. For an async function, return a coroutine. `headers`: see `run`."""
+    def call_alone(self, item: object, attempts: Attempts = ()) -> Any:
+        """Run a batch of one. For an async function, return a coroutine. `attempts`: see `run`."""
         if not self.is_async:
-            return result_of(self.run([item], (), headers)[0])
+            return result_of(self.run([item], (), attempts)[0])
 
         async def call() -> Any:
-            return result_of((await self.run_async([item], (), headers))[0])
+            return result_of((await self.run_async([item], (), attempts))[0])
 
         return call()
 
-    def run(self, items: list[Any], calls: Sequence[tuple[int, int]] = (), headers: Headers = ()) -> list[Any]:
+    def run(self, items: list[Any], calls: Sequence[tuple[int, int]] = (), attempts: Attempts = ()) -> list[Any]:
         """Call a plain function, and return one outcome for each item.
 
         Args:
             calls: See `running_batch`.
-            headers: The headers of each call, if middleware must surround the batch.
+            attempts: The attempt of each call, if middleware must surround the batch.
         """
-        count = len(items)  # the function may change the list
+
+        def call(items: list[Any]) -> list[Any]:
+            count = len(items)  # the function may change the list
+            return self._checked(self.__wrapped__(items), count)
+
         with SetTo(running_batch, calls):
-            return self._checked(self._function(headers)(items), count)
+            return self._surrounded(call, attempts)(items)  # type: ignore[no-any-return]
 
     async def run_async(
-        self, items: list[Any], calls: Sequence[tuple[int, int]] = (), headers: Headers = ()
+        self, items: list[Any], calls: Sequence[tuple[int, int]] = (), attempts: Attempts = ()
     ) -> list[Any]:
         """Like `run`, for an async function."""
-        count = len(items)
-        with SetTo(running_batch, calls):
-            return self._checked(await self._function(headers)(items), count)
 
-    def _function(self, headers: Headers) -> Callable[..., Any]:
-        if headers:
-            return middleware.surrounded(self.__wrapped__, is_async=self.is_async, batch=headers)
-        return self.__wrapped__
+        async def call(items: list[Any]) -> list[Any]:
+            count = len(items)
+            return self._checked(await self.__wrapped__(items), count)
+
+        with SetTo(running_batch, calls):
+            return await self._surrounded(call, attempts)(items)  # type: ignore[no-any-return]
+
+    def _surrounded(self, call: Callable[..., Any], attempts: Attempts) -> Callable[..., Any]:
+        if not attempts:
+            return call
+        return middleware.surrounded(functools.wraps(self.__wrapped__)(call), is_async=self.is_async, batch=attempts)
 
     def _checked(self, results: Any, count: int) -> list[Any]:
         if results is None and self._may_return_none():

@@ -208,7 +208,10 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
     if overview.unbound_executors:
         names = ", ".join(sorted(overview.unbound_executors))
         first, projects = min(overview.unbound_executors.items())
-        text = f"dedicated, but not bound: {names}; root there can reach all projects until they join with new tokens"
+        text = (
+            f"dedicated, but not bound: {names}; root there can reach all projects, so drain each, and let it join "
+            "again with an empty data directory and a new token"
+        )
         command = f"tiflow token create {first} --role executor --project {' --project '.join(projects)}"
         yield Alert(INFO, "projects", text, command, subject="unbound executors")
     if overview.hold is not None:

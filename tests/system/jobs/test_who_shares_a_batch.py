@@ -13,11 +13,15 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import tiflow
 from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tiflow.exec.worker.collector import size_of_retry
+from tiflow.opentelemetry import Tracing
 from tiflow.spec.model import RetryPolicy
 
 WAIT_S = 120
@@ -152,6 +156,31 @@ def test_middleware_surrounds_a_batch_of_one_in_the_same_way(request: pytest.Fix
     with pytest.raises(ValueError, match="middleware surrounds a whole batch"):
         task.options(headers={"request-id": "7"}).start("item").result()
     assert seen == [((["item"],), {}, [(("item",), {"request-id": "7"})])]
+
+
+@pytest.mark.tier(1)
+@pytest.mark.usefixtures("tiflow_eager")
+def test_the_span_of_a_batched_call_has_its_id_and_its_own_outcome(request: pytest.FixtureRequest):
+    class Busy(tiflow.Middleware):
+        def around(self, attempt):
+            if tiflow.current().attempt == 1:
+                raise tiflow.Snooze(0)
+            return nullcontext()
+
+    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    for one in (Tracing(provider), Busy()):
+        request.addfinalizer(tiflow.use(one))
+
+    job = tiflow.task(lambda items: [LookupError()], batch_size=2).start("item")
+
+    with pytest.raises(LookupError):
+        job.result()
+    spans = [one.attributes for one in exporter.get_finished_spans() if one.attributes.get("messaging.message.id")]
+    assert [(one["messaging.message.id"], one.get("error.type")) for one in spans] == [
+        (job.id, None),
+        (job.id, "LookupError"),
+    ]
 
 
 def test_the_log_names_a_header_that_keeps_batches_small_once(client):

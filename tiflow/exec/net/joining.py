@@ -118,8 +118,8 @@ class Enrollment:
                     pause_s = min(2 * pause_s, RETRY_S_MAX)
 
     def _check_binding(self) -> None:
-        """Raise FailedPrecondition if a new token was meant to bind this executor, which would silently keep its wider
-        certificate. That certificate must stay, because only with it can the executor hand over its data."""
+        """Raise FailedPrecondition if a new token was meant to bind this executor, which would silently keep its
+        wider certificate. That one must stay, because the executor needs it to hand over its data."""
         own = self._tls.own()[1]
         try:
             token = tokens.read_token(str(self._token_file), "token-file")

@@ -21,7 +21,8 @@ from tiflow.base.task_variables import CALL_TOKEN
 from tiflow.errors import TaskStopped
 from tiflow.exec.worker.protocol import shared_calls as protocol
 from tiflow.python import middleware, running
-from tiflow.sdk.batches import Batched, conflict_with, join_batch
+from tiflow.sdk.batches import Attempts, Batched, conflict_with, join_batch
+from tiflow.sdk.current import current
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import RetryPolicy, TaskSpec
 
@@ -63,8 +64,8 @@ class _Member:
     def __init__(self, call: Call, function: Batched, size: int, item: object, is_surrounded: bool) -> None:
         self.call, self.function, self.item = call, function, item
         self.context, self.is_surrounded = copy_context(), is_surrounded
-        self.headers = middleware.own_headers()
-        self.line = _Line(function, size, frozenset(middleware.shared_headers(self.headers).items()))
+        self.attempt = current()
+        self.line = _Line(function, size, frozenset(middleware.shared_headers(self.attempt.headers).items()))
         self.joined_at = 0.0  #: on the clock of the event loop
         self.is_stopped = False
         #: the result or the exception. The first call of a plain function receives its `_Batch` first
@@ -116,10 +117,10 @@ class _Batch:
                 self.members[0].call.variables[CALL_TOKEN] = member.call.variables[CALL_TOKEN]
                 return
 
-    def _begin(self) -> tuple[list[Any], list[tuple[int, int]], list[dict[str, str]]]:
+    def _begin(self) -> tuple[list[Any], list[tuple[int, int]], Attempts]:
         self.members[0].call.copies_output_to = [member.call for member in self.members[1:]]
-        headers = [member.headers for member in self.members] if self.members[0].is_surrounded else []
-        return [member.item for member in self.members], [member.call.key for member in self.members], headers
+        attempts = [member.attempt for member in self.members] if self.members[0].is_surrounded else []
+        return [member.item for member in self.members], [member.call.key for member in self.members], attempts
 
     def _fail(self, error: BaseException) -> None:
         if len(self.members) > 1:

@@ -27,7 +27,7 @@ from tiflow.exec.worker.surroundings.workspace import Workspace
 from tiflow.python import loop_state, previews, running
 from tiflow.python.exiting import exit_process
 from tiflow.spec.deployed.apps import DESCRIBE_APP
-from tiflow.spec.model import Python, TaskSpec, Ulimits
+from tiflow.spec.model import LIMITED_LOADING, Python, TaskSpec, Ulimits
 
 _UNLIMITED = Ulimits()
 
@@ -141,6 +141,9 @@ class Worker:
         return found
 
     def _as_loading(self, initialize: Callable[[], object]) -> None:
+        if not running.follows(LIMITED_LOADING):
+            initialize()
+            return
         self._is_initializing = True
         self.memory.enter_stage(Stage.LOADING)
         try:

@@ -14,7 +14,8 @@ from tiflow.exec.agent.slots import Slots
 from tiflow.exec.ends import STOPS, TaskEnd
 from tiflow.spec.causes import Cause
 
-_BUSY = TaskEnd(Cause.PROCESS_STOPPING)  #: the leader then avoids the process for a moment
+#: The leader then avoids the process for a moment. The call has had a process, so it no longer `expires`.
+_BUSY = TaskEnd(Cause.PROCESS_STOPPING, run_us=1)
 
 
 class SharedOutcomes:

@@ -26,7 +26,7 @@ from tiflow.python.runner import check_named, is_async, undecorated
 from tiflow.python.running import WorkflowAttempt, WorkflowHost, importing, run
 from tiflow.spec.deployed.apps import DESCRIBE_APP, TRY_VERSION
 from tiflow.spec.failures import CannotRun, describe_with, traceback_of
-from tiflow.spec.model import READ_ONLY_DATABASES, Blob, Python, TaskSpec
+from tiflow.spec.model import LIMITED_LOADING, READ_ONLY_DATABASES, Blob, Python, TaskSpec
 
 if TYPE_CHECKING:
     from tiflow.exec.worker.loading.calls import Arguments, Calls
@@ -189,6 +189,8 @@ class Functions:
             if work.function == TRY_VERSION:
                 for target in _decode(batch.items[0]):
                     _import(target.partition(":")[0])  # a missing function must not stop the calls of the others
+                if running.follows(LIMITED_LOADING):
+                    running.initialize_process()
                 return msgpack.encode, (None,)
         if work.runs_as != "task":
             return self._durable(batch, work, _decode(batch.items[index - batch.start]), process)
