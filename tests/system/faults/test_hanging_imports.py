@@ -1,5 +1,8 @@
 """Code that hangs while it loads is reported, frees its slots, and costs the calls of an app no attempt."""
 
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -81,6 +84,33 @@ def test_calls_go_on_without_a_start_up_that_hangs(cluster: Cluster, tmp_path: P
     eventually(lambda: f"e1 has been loading app {name} " in problems(cluster), within_s=60)
     assert [job.result(120) for job in jobs] == [0, 1]
     assert {task.attempt for job in jobs for task in job.tasks()} == {1}
+
+
+CELERY = """
+import celery
+
+app = celery.Celery()
+celery.signals.worker_process_init.connect(lambda **_: hang_if("init"), weak=False)
+
+@app.task(name="note", acks_late=True)
+def note(number): ...
+"""
+
+
+def test_a_celery_task_goes_back_while_the_start_of_its_process_hangs(cluster: Cluster, tmp_path: Path):
+    client, code = cluster.client(), f"FOLDER = {str(tmp_path)!r}\n{TASKS}{CELERY}"
+    directory = write_app(tmp_path / "app", code, app="init", settings='celery = "tasks:app"')
+    client.apps.deploy(directory)
+    (tmp_path / "init").touch()
+
+    environment = os.environ | cluster.client_environment() | {"CELERY_BROKER_URL": "tiflow://init"}
+    send = [sys.executable, "-c", "import tasks; tasks.app.send_task('note', [1])"]
+    subprocess.run(send, cwd=directory, env=environment, check=True)
+
+    (job,) = (client.job(one.id) for one in client.jobs(function="init/note"))
+    eventually(lambda: "imports have not ended" in str(job.info().waiting), within_s=60)
+    (tmp_path / "init").unlink()
+    assert job.wait(120).state == "succeeded"
 
 
 def test_the_calls_of_a_script_fail_as_if_their_import_had_failed(cluster: Cluster):

@@ -18,7 +18,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.worker.loading.modules import Modules, shadowed
 from tiflow.exec.worker.loading.pages import MemoryPages
 from tiflow.exec.worker.protocol.messages import WorkerBatch
-from tiflow.python import code, error_hints, middleware, previews
+from tiflow.python import code, error_hints, middleware, previews, running
 from tiflow.python.encoding import ARGUMENTS, CALL, EVENT, JSON, SCALARS, call_parts, encode_plain, json_text_of
 from tiflow.python.pickling import packing
 from tiflow.python.raised import CallFailed, Raised
