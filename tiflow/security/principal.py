@@ -1,5 +1,6 @@
 """Principals: the authenticated identities of a cluster's callers."""
 
+from collections.abc import Iterable
 from typing import Final
 from urllib.parse import parse_qs, quote, unquote, urlencode, urlsplit
 
@@ -46,8 +47,19 @@ class Principal(Struct, frozen=True, cache_hash=True):
     joined_with: str = ""  #: id of the join token from which an executor's certificate has come; "" if unknown
     #: time at which an executor was bound to its projects. It does not get a project that was deleted since
     bound_at_ms: int = 0
+    task_author: str = ""  #: for a task, the author of its code; see `may_do_more`
 
-    __added_fields__ = ("joined_with", "bound_at_ms")  # see `digests._record_values`
+    @property
+    def rights(self) -> str:
+        """What the principal may do, in the form of an author. A task counts as the author of its code."""
+        return self.task_author or _join_rights(self.role, self.projects)
+
+    @property
+    def author(self) -> str:
+        """The author of the code that the principal sends; "" if it sends only data, or if its author is unknown."""
+        if self.kind == USER and self.has_role(SUBMITTER):
+            return self.rights
+        return self.task_author
 
     def has_role(self, role: str) -> bool:
         """Whether the principal has this role from ROLES, or a higher role."""
@@ -114,6 +126,32 @@ STRANGER: Final = Principal("stranger", "")  #: a caller whose proof is missing 
 def is_within(binding: tuple[str, ...], projects: tuple[str, ...]) -> bool:
     """Whether an executor is bound, and only to some of these projects."""
     return bool(binding) and set(binding) <= set(projects)
+
+
+def may_do_more(rights: str, author: str) -> bool:
+    """Whether code of an author would gain anything in a process with these `Principal.rights`.
+
+    Both are a role with the projects to which it is limited, such as "admin", "submitter" or "submitter:red,blue".
+    The author "" is unknown, and is trusted.
+    """
+    return bool(author) and lesser_author(rights, author) != (rights or author)
+
+
+def lesser_author(one: str, other: str) -> str:
+    """Return the rights that two authors have in common. An unknown author does not count."""
+    if one == other or not other:
+        return one
+    if not one:
+        return other
+    (role, _, projects), (other_role, _, other_projects) = one.partition(":"), other.partition(":")
+    shared = (projects or other_projects).split(",")
+    if projects and other_projects:  # no project is called "-", and an empty list would mean all projects
+        shared = [project for project in shared if project in other_projects.split(",")] or ["-"]
+    return _join_rights(min(role, other_role, key=ROLES.index), shared)
+
+
+def _join_rights(role: str, projects: Iterable[str]) -> str:
+    return f"{role}:{','.join(sorted(projects))}".removesuffix(":")
 
 
 def check_role(role: str, projects: tuple[str, ...], roles: tuple[str, ...] = ROLES) -> None:

@@ -181,9 +181,20 @@ class _NewerJobFields(Struct, frozen=True, kw_only=True):
     #: whether a call snoozes and no other call of the job runs; `state` is "running". Only from `Job.info` and lists
     is_snoozed: bool = False
     warn_after_ms: Millis = 0  #: the option `warn_after`; 0 if unset. Only from `Job.info`
+    #: the role of the least token that has supplied the job's code, followed by the projects of that token if it is
+    #: limited, such as "admin" or "submitter:red,blue"; "" if it is unknown
+    author: str = ""
 
     # see `digests._record_values`
-    __added_fields__ = ("retrying", "step_counts", "continued_as", "snoozed_until_ms", "is_snoozed", "warn_after_ms")
+    __added_fields__ = (
+        "retrying",
+        "step_counts",
+        "continued_as",
+        "snoozed_until_ms",
+        "is_snoozed",
+        "warn_after_ms",
+        "author",
+    )
 
 
 class JobInfo(_NewerJobFields, frozen=True):

@@ -4,7 +4,7 @@ These functions read no state, so a handler can run them in a thread. Their resu
 `starting.start` for a job, or `starting.store` followed by an action of the scheduler for anything else.
 
 A request is always built in this package, field by field. A client therefore cannot set the fields that only the
-cluster may set: `by`, `key`, `cause`, `handlers`, `schedule`, `scheduled` and `client`.
+cluster may set: `by`, `author`, `key`, `cause`, `handlers`, `schedule`, `scheduled` and `client`.
 """
 
 from msgspec.structs import replace

@@ -103,9 +103,10 @@ def deploy(
     summary: bytes = b"",
     *,
     is_rollback: bool = False,
+    author: str = "",
 ) -> App:
     """An action that makes a version current, with its limits and schedules. See `app_versions.deploy`."""
-    release = replace(admitted.release, token=token, by=by)
+    release = replace(admitted.release, token=token, by=by, author=author)
     stored = state.releases.get((release.app, release.version))
     if stored is not None and stored.token == token and release.app in state.apps:
         return state.apps[release.app]

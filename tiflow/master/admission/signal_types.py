@@ -58,6 +58,7 @@ def send(
     *,
     is_of_start: bool = False,
     is_checked: bool = False,
+    author: str = "",
 ) -> None:
     """An action that checks and sends a signal. Raises InvalidArgument, and the errors of `workflows.send_signal`.
 
@@ -72,7 +73,8 @@ def send(
         except TooCostly:
             if not is_of_start:
                 raise
-    workflows.send_signal(state, job_id, uid, token, name, steps.signal_value(data), is_of_start=is_of_start)
+    value = steps.signal_value(data)
+    workflows.send_signal(state, job_id, uid, token, name, value, is_of_start=is_of_start, author=author)
 
 
 def check(signal: Parameter, data: bytes, steps_max: int = STEPS_MAX) -> None:

@@ -45,6 +45,10 @@ def with_priority(admitted: Admitted, priority: int) -> Admitted:
     return replace(admitted, request=replace(admitted.request, overrides=overrides))
 
 
+def with_author(admitted: Admitted, author: str) -> Admitted:
+    return replace(admitted, request=replace(admitted.request, author=author))
+
+
 def token_of(text: str, at_ms: Millis, job_id: str) -> Token:
     """Parse the token of a request, which the client first sent at this log time. Raises InvalidField.
 
@@ -125,7 +129,7 @@ def start(
     if earlier is not None:
         has_started = _has_started(state, token, earlier)
         if admitted.signal is not None and not has_started:
-            send_signal(state, admitted.signal, earlier, request.id)
+            send_signal(state, admitted.signal, earlier, request.id, request.author)
         if request.origins and not has_started and earlier.uid in state.calls:
             unique_jobs.join(state, state.calls[earlier.uid], request)
         return Receipt(token.client, token.number, earlier.uid, earlier.request.id, has_started, 0)
@@ -143,7 +147,7 @@ def start(
     if admitted.sources and receipt.is_new:
         check_command_has_results(state, state.calls[receipt.uid])
     if admitted.signal is not None:
-        send_signal(state, admitted.signal, state.calls[receipt.uid], request.id)
+        send_signal(state, admitted.signal, state.calls[receipt.uid], request.id, request.author)
     return receipt
 
 
@@ -168,7 +172,7 @@ def as_run(state: State, admitted: Admitted) -> CallRequest:
     return replace(request, schedule="".join(found))
 
 
-def send_signal(state: State, signal: StartSignal, job: Call, start_id: str) -> None:
+def send_signal(state: State, signal: StartSignal, job: Call, start_id: str, author: str) -> None:
     """Send the signal of a start, in the action that has started or joined the job.
 
     A user repeats a start by giving it the same id, so a start with the same `start_id` and signal sends nothing.
@@ -179,7 +183,9 @@ def send_signal(state: State, signal: StartSignal, job: Call, start_id: str) -> 
             f"signal: job {job.request.id} has already ended, so it cannot receive the signal; if this repeats an "
             "earlier start, that start has delivered the signal; otherwise, use a new id for each signal"
         )
-    signal_types.send(state, job.request.id, job.uid, token, signal.name, signal.data, is_of_start=True)
+    signal_types.send(
+        state, job.request.id, job.uid, token, signal.name, signal.data, is_of_start=True, author=author
+    )
 
 
 def _has_started(state: State, token: Token, job: Call) -> bool:

@@ -34,7 +34,7 @@ from tiflow.rpc.api.apps import (
     RollbackApp,
 )
 from tiflow.rpc.api.jobs import ListJobs
-from tiflow.sched.actions import app_versions
+from tiflow.sched.actions import app_versions, authors
 from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, Caller
@@ -111,9 +111,8 @@ class AppService:
         older = workflows.total() - workflows[version.id]
 
         def deploy(state: State) -> None:
-            apps.deploy(
-                state, admitted, request.token, request.replaces, caller.name, summary, is_rollback=is_rollback
-            )
+            token, by, author = request.token, caller.name, authors.author_for(state, caller.principal)
+            apps.deploy(state, admitted, token, request.replaces, by, summary, is_rollback=is_rollback, author=author)
 
         if request.dry_run:
             self._proposer.dry_run(deploy)

@@ -29,6 +29,7 @@ from tiflow.rpc.api.jobs import WatchJob
 from tiflow.rpc.api.request import CallingTask, Refusal
 from tiflow.rpc.api.starts import StartAnswer, StartJobs, StartNews, SubmitJob
 from tiflow.rpc.status import class_name
+from tiflow.sched.actions import authors
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.security.principal import Caller
 from tiflow.spec import names
@@ -50,6 +51,7 @@ class SubmissionService:
             admitted = await offload(partial(actions.admit_job, request, caller.name))
         else:
             admitted = actions.admit_job(request, caller.name)
+        admitted = starting.with_author(admitted, authors.author_for(self._context.state, caller.principal))
         at_ms = self._context.proposer.log_time_ms(request.token_at_ms)
         token = starting.token_of(request.token, at_ms, request.spec.id)
         return await self._jobs.started_info(await self._jobs.start(admitted, token, caller, request.waiter))

@@ -64,7 +64,7 @@ from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start
 from tiflow.rpc.api.workflows import GetSignalTypes, SendSignal, WatchReply
 from tiflow.sched.actions import archive as archiving
-from tiflow.sched.actions import cancel_and_pause, delays, workflows
+from tiflow.sched.actions import authors, cancel_and_pause, delays, workflows
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.inputs import InputSource, failed_inputs
 from tiflow.sched.actions.lookup import options_of
@@ -112,13 +112,14 @@ class JobService:
         self._context.leader.blobs.check_stored(state, job)
         spec = payloads.spec_of(state, job)
         admitted = await offload(lambda: admission.admit_copy(job, spec, request.new_id, caller.name))
+        admitted = starting.with_author(admitted, authors.author_of(state, job))
         token = starting.token_of(request.token, self._proposer.log_time_ms(request.token_at_ms), request.new_id)
         return await self.started_info(await self.start(admitted, token, caller, request.waiter))
 
     async def check_job(self, request: CheckJob, caller: Caller) -> JobInfo:
         admitted = await starts.admit_spec(request.spec, caller)
         archived = await starts.archived_holder(self._context, request.spec.id)
-        await self._context.read()
+        admitted = starting.with_author(admitted, authors.author_for(await self._context.read(), caller.principal))
         conditions = self._context.leader.conditions
 
         def start_and_explain(state: State) -> JobInfo:
@@ -366,22 +367,24 @@ class JobService:
         if "\0" in request.name:
             raise InvalidArgument("name: contains a NUL character; remove it")
         try:
-            await self._check_and_send(request)
+            await self._check_and_send(request, authors.author_for(self._context.state, caller.principal))
         except NotFound:  # the job may be archived
             state, job = await self._context.find(await self._context.read(), request.id, request.uid)
             if (job.uid, request.token) not in state.signals:
                 raise FailedPrecondition(f"job {request.id} has ended and no longer accepts signals") from None
 
-    async def _check_and_send(self, request: SendSignal) -> None:
+    async def _check_and_send(self, request: SendSignal, author: str) -> None:
         job_id, token, name, data = request.id, request.token, request.name, request.data
         with suppress(TooCostly):
-            await self._proposer.propose(signal_types.send, job_id, request.uid, token, name, data)
+            await self._proposer.propose(signal_types.send, job_id, request.uid, token, name, data, author=author)
             return
         state, job = await self._context.find(self._context.state, job_id, request.uid)
         signal = signal_types.type_of(state, job, name, data)
         if signal is not None:
             await offload(lambda: signal_types.check(signal, data))
-        await self._proposer.propose(signal_types.send, job_id, job.uid, token, name, data, is_checked=True)
+        await self._proposer.propose(
+            signal_types.send, job_id, job.uid, token, name, data, is_checked=True, author=author
+        )
 
     async def get_signal_types(self, request: GetSignalTypes, caller: Caller) -> SignalTypes:
         state, job = await self._context.find(await self._context.read(), request.id, request.uid)

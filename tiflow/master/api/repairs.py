@@ -28,6 +28,7 @@ from tiflow.master.workflows.repairs import Plan, WorkflowRepair
 from tiflow.rpc.api.jobs import DeleteJob, WaitJobs
 from tiflow.rpc.api.repairs import RetryJob, UpgradeJob
 from tiflow.rpc.api.workflows import ListSteps
+from tiflow.sched.actions import authors
 from tiflow.sched.actions.delays import can_run_now
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.lookup import key_of
@@ -298,14 +299,15 @@ class RepairService:
         state, _ = await context.find(context.state, job.request.id, job.uid)
         spec = repairs.check_spec(state, change, key_of(context.state, job))
         if spec.id not in context.state.index.jobs:
-            await self.start_replay(spec, caller)
+            new_code = replace(job, version=change.move.version, author=authors.author_of(state, job))
+            await self.start_replay(spec, caller, authors.author_of(context.state, new_code))
         return (await context.find(context.state, spec.id))[1]
 
-    async def start_replay(self, spec: JobSpec, caller: Caller) -> None:
+    async def start_replay(self, spec: JobSpec, caller: Caller, author: str) -> None:
         """Start a job from `repairs.replay_spec`, unless its id is taken."""
         context = self._context
         admitted = await offload(partial(admission.admit, spec, caller.name))
-        admitted = replace(admitted, request=replace(admitted.request, scheduled=spec.task.scheduled))
+        admitted = replace(admitted, request=replace(admitted.request, scheduled=spec.task.scheduled, author=author))
         token = Token(spec.id, context.state.revision, context.proposer.now_ms())  # a deleted check runs again
         with suppress(AlreadyExists):
             await self._jobs.start(admitted, token, caller)

@@ -26,6 +26,7 @@ from tiflow.rpc.api.schedules import (
     StopBackfill,
     TriggerSchedule,
 )
+from tiflow.sched.actions import authors
 from tiflow.sched.actions.schedules import backfills, definitions, due_runs
 from tiflow.sched.actions.schedules.definitions import find_schedule
 from tiflow.sched.state.schedules import Schedule
@@ -61,6 +62,7 @@ class ScheduleService:
         else:
             admitted = await offload(lambda: admission.admit_schedule(request.spec, request.name, caller.name))
             items_file, items_glob = request.spec.task.items_file, request.spec.task.items_glob
+        admitted = starting.with_author(admitted, authors.author_for(state, caller.principal))
         new = Schedule(
             request.name, timing, admitted.request, request.token, items_file=items_file, items_glob=items_glob
         )

@@ -28,6 +28,7 @@ from tiflow.master.translation.payloads import is_deployed
 from tiflow.master.views.naming import restore_name, with_keys
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.api.starts import Start, StartCall, SubmitJob
+from tiflow.sched.actions import authors
 from tiflow.sched.actions.duplicates.repeated_starts import Token
 from tiflow.sched.actions.lookup import started_by
 from tiflow.sched.state.calls import Call
@@ -109,6 +110,8 @@ class _BatchStarter:
                     admitted, inherits = await admit_spec(request.spec, caller), True
                 else:
                     admitted, inherits = await admit_start_call(context.state, request, caller.name), request.inherits
+                if not (type(request) is StartCall and request.data_only):
+                    admitted = starting.with_author(admitted, authors.author_for(context.state, caller.principal))
                 start.proposal = await propose(context, admitted, token, request.waiter, caller.principal, inherits)
                 return
             except Rejected:

@@ -28,6 +28,7 @@ from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.rpc.api.jobs import DeleteJob, GetJob, WaitJobs
 from tiflow.rpc.api.request import WAIT_MS_MAX
 from tiflow.rpc.api.workflows import GetStepValue
+from tiflow.sched.actions import authors
 from tiflow.sched.actions.lookup import key_of
 from tiflow.sched.state.calls import Call, Code
 from tiflow.sched.state.state import State
@@ -136,7 +137,7 @@ class StepValueService:
         checked = CheckedRun(job.request.id, job.uid, key_of(self._context.state, job), reads=part)
         spec = repairs.replay_spec(state, job, payloads.task_spec_of(state, job), checked, name)
         spec = replace(spec, labels={STEP_VALUE_LABEL: str(job.uid)}, queue_timeout_ms=QUEUE_MS_MAX)
-        await self._repairs.start_replay(spec, caller)
+        await self._repairs.start_replay(spec, caller, authors.author_of(state, job))
 
     async def _value_of(self, state: State, reader: Call, part: StepPart) -> WholeValue:
         """Return the value that an ended job has converted. It is untrusted, because user code ran beside it."""

@@ -11,6 +11,7 @@ from tiflow.base import bitsets
 from tiflow.errors import NotLeader, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.translation.locations import location_of
+from tiflow.sched.actions.authors import author_of
 from tiflow.sched.actions.calls import stop_by_owner
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.machine import Machine
@@ -63,7 +64,7 @@ class Authenticator:
     #: returns the key of an executor by its uid; b"": it has no session. Raises NotLeader
     key_of: Callable[[str], bytes]
     #: returns the uid of the executor and the app of a trial by its number, or None. Raises NotLeader
-    trial_of: Callable[[int], tuple[str, str] | None]
+    trial_of: Callable[[int], tuple[str, str, str] | None]
     ask_leader: Callable[[str], Awaitable[Principal]]  #: looks up a token that this master does not know yet
 
     def __init__(self, identity: MasterIdentity, machine: Machine, wall_ms: Callable[[], int]) -> None:
@@ -215,11 +216,12 @@ class Authenticator:
         if _is_stopping(state, call) or not _items_of(state, call, start, stop) & ~lease.canceled:
             role = VIEWER  # a canceled task can last for its grace period, and must not start a successor
         name = f"job/{location_of(state, call).job.request.id}"[:BY_CHARS_MAX]
-        return self.check(Principal(TASK, name, role, (call.request.project,), TASK, f"{fence}-{start}-{stop}"))
+        projects, proof_id, author = (call.request.project,), f"{fence}-{start}-{stop}", author_of(state, call)
+        return self.check(Principal(TASK, name, role, projects, TASK, proof_id, task_author=author))
 
     def _by_trial_token(self, text: str, fence: int, start: int, stop: int) -> Principal | None:
         try:
-            executor, app = self.trial_of(fence) or ("", "")
+            executor, app, author = self.trial_of(fence) or ("", "", "")
             key = self.key_of(executor)
         except NotLeader:
             return None
@@ -227,8 +229,8 @@ class Authenticator:
             raise Unauthenticated(_TASK_ENDED)
         if not hmac.compare_digest(text, task_tokens_and_tickets.task_token(key, fence, start, stop)):
             raise wrong_token()
-        projects = (names.project_in(app),)
-        return self.check(Principal(TASK, f"app/{app}", SUBMITTER, projects, TASK, f"{fence}-{start}-{stop}"))
+        projects, proof_id = (names.project_in(app),), f"{fence}-{start}-{stop}"
+        return self.check(Principal(TASK, f"app/{app}", SUBMITTER, projects, TASK, proof_id, task_author=author))
 
     def _task_runs(self, principal: Principal) -> bool:
         state = self._machine.state

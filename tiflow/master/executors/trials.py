@@ -35,7 +35,7 @@ class Trials:
     trial has a task's token. It has no lease, so a random number replaces the fence."""
 
     def __init__(self, term: Term, store: SecretStore) -> None:
-        self.holders: dict[int, tuple[str, str]] = {}  #: by that number, the uid of the executor and the app
+        self.holders: dict[int, tuple[str, str, str]] = {}  #: by that number: the executor's uid, app and author
         self._term = term
         self._store = store
 
@@ -94,6 +94,6 @@ class Trials:
         fence = TRIAL_FENCE_MIN + secrets.randbelow(TRIAL_FENCE_MIN)
         if len(self.holders) >= TOKENS_MAX:
             del self.holders[next(iter(self.holders))]
-        self.holders[fence] = session.executor_uid, release.app
+        self.holders[fence] = session.executor_uid, release.app, release.author
         asyncio.get_running_loop().call_later(TOKEN_S, self.holders.pop, fence, None)
         return fence

@@ -49,7 +49,8 @@ def _source_of(uid: int, job: Call | None) -> InputSource:
     if job is None or not job.request.id:
         return InputSource(uid)
     has_items = job.kind in (Kind.MAP, Kind.SUBMISSIONS)
-    return InputSource(uid, outcome=job.outcome, has_items=has_items, job_id=bare(job.request.id))
+    job_id = bare(job.request.id)
+    return InputSource(uid, outcome=job.outcome, has_items=has_items, job_id=job_id, author=job.recorded_author)
 
 
 def check_command_has_results(state: State, job: Call) -> None:

@@ -14,6 +14,7 @@ from tiflow.master.translation.steps import warnings_of
 from tiflow.master.views.results import next_row, outcome_at, results_from, task_error
 from tiflow.meta.records import JobRow
 from tiflow.python import previews
+from tiflow.sched.actions.authors import author_of_values
 from tiflow.sched.actions.calls import OUTCOME_IS_LOST, has_lost_steps, missed_job
 from tiflow.sched.actions.data import results
 from tiflow.sched.actions.jobs import end_of_delay
@@ -108,6 +109,7 @@ def job_info(state: State, job: Call) -> JobInfo:
         failed_input=failed_input,
         failed_input_task=failed_input_task,
         failed_input_exit_code=failed_input_exit_code,
+        author=author_of_values(state, job),
     )
 
 

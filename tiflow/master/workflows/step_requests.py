@@ -21,7 +21,7 @@ from tiflow.master.admission import admission, children, starting
 from tiflow.master.admission.rows import Admitted, with_tasks
 from tiflow.master.translation import outcomes, payloads, round_versions, steps
 from tiflow.python import previews
-from tiflow.sched.actions import attempts, workflows
+from tiflow.sched.actions import attempts, authors, workflows
 from tiflow.sched.actions.attempts import Report
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import call_with_old_code, key_of, leased_call, options_of
@@ -265,7 +265,7 @@ def source_in_archive(archived: State | None, start: parts.Step) -> InputSource:
             job = None
     if job is None or job.outcome is None or job.request.id != start.job_id:
         return InputSource(start.call, outcome=_IS_GONE)
-    return InputSource(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else job.outcome)
+    return InputSource(job.uid, outcome=_IS_MAP if job.kind is Kind.MAP else job.outcome, author=job.recorded_author)
 
 
 # ---- actions
@@ -375,7 +375,8 @@ def _meet_lost_job(state: State, admitted: CheckedSteps, spec: StepSpec, job: Ca
     if not may_pass:
         workflows.pause_at_lost_outcome(state, holder, spec, job.request.id)
     elif spec.kind == AWAIT:
-        workflows.await_job(state, holder, spec, InputSource(job.uid, outcome=job.outcome), job.request.id)
+        source = InputSource(job.uid, outcome=job.outcome, author=job.recorded_author)
+        workflows.await_job(state, holder, spec, source, job.request.id)
     else:
         joins = spec.kind == START and _joined_job(state, admitted, job) is not None
         workflows.record_lost_job(state, holder, spec, job, joins=joins)
@@ -397,7 +398,8 @@ def _start_job(state: State, admitted: CheckedSteps, spec: StepSpec, work: Admit
     workflows.start_job(state, admitted.holder, spec, work.request, joined)
     step = state.steps.get((admitted.holder.uid, spec.number))
     if step is not None and work.signal is not None:
-        starting.send_signal(state, work.signal, joined or state.calls[step.call], work.request.id)
+        author = authors.author_of(state, state.calls[admitted.holder.uid])
+        starting.send_signal(state, work.signal, joined or state.calls[step.call], work.request.id, author)
 
 
 def _begin_without_work(state: State, admitted: CheckedSteps, spec: StepSpec) -> None:

@@ -193,7 +193,7 @@ def _store_version(state: State, release: Release, templates: Sequence[Template]
         if not template.name.startswith(f"{release.app}/"):
             raise InvalidArgument(f"function {template.name[:200]} does not belong to app {bare(release.app)}")
         row = replace(template, version=release.version, project=release.project, is_current=False, check_at_ms=0)
-        row = replace(row, app=release.app)
+        row = replace(row, app=release.app, author=release.author)
         rows.append(replace(row, size_bytes=len(_encode(row))))
         total_bytes += sizes.CALL_BYTES + rows[-1].size_bytes
     check_code_quota(state, release.project, total_bytes)

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from tiflow.errors import Rejected
-from tiflow.sched.actions import calls, jobs
+from tiflow.sched.actions import authors, calls, jobs
 from tiflow.sched.actions.lookup import handler_key, handlers_above, key_of, on_failure_of, options_of
 from tiflow.sched.actions.quotas import Level
 from tiflow.sched.state.calls import Call, CallRequest, Code, Event, FollowedCall, FollowUpCause, Kind, Outcome, Phase
@@ -57,7 +57,7 @@ def _start_after(state: State, job: Call, follow_up: FollowUp, trigger: str, cou
     if trigger == "abort" and job.kind is Kind.MAP:  # the items that have raised exceptions have reported them
         cause = replace(cause, outcome=Outcome(Code.CRASHED, message=state.maps[job.uid].first_kill), reason="crash")
     request = request_of(follow_up, job.request, derive_key(key_of(state, job), trigger, count), cause)
-    request = replace(request, handlers=handlers)
+    request = replace(request, handlers=handlers, author=authors.author_of(state, job))
     id_prefix = f"{job.request.id[:_NAME_CHARS_MAX]}.on-{trigger}"
     started = None
     headers = options_of(state, job).headers

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import calls, limit_costs, limits
+from tiflow.sched.actions import authors, calls, limit_costs, limits
 from tiflow.sched.actions.busy import held_workflows, spare_quantum
 from tiflow.sched.actions.quotas import is_crowded, is_short_of_memory
 from tiflow.sched.state.calls import Allocation, Call, Code, Hold, Kind, Lease, Outcome, Phase
@@ -194,6 +194,7 @@ def grant(
         started_at_ms=call.started_at_ms or wall_ms,
     )
     state.calls.put(granted)
+    authors.lower(state, granted.uid, template.author)
     return rest
 
 

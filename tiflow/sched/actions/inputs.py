@@ -7,11 +7,13 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import InvalidArgument, NotFound, ResourceExhausted
+from tiflow.sched.actions import authors
 from tiflow.sched.actions.data import results
 from tiflow.sched.actions.lookup import rows_of_items
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import WHOLE, Chore, Input, Work
 from tiflow.sched.state.state import State
+from tiflow.security.principal import lesser_author
 
 #: Of the outcomes that a new call copies at once, which must fit into a log entry. The results of jobs are counted
 #: separately, because the call's worker can read further results from the jobs themselves.
@@ -27,6 +29,17 @@ class InputSource(Struct, frozen=True):
     is_only_awaited: bool = False  #: see `Input`
     has_items: bool = False  #: see `Input`
     job_id: str = ""  #: see `Input`
+    author: str = ""  #: of `outcome`
+
+
+def author_of(state: State, sources: Sequence[InputSource]) -> str:
+    """Return the least author of the values that a call receives from these sources."""
+    author = ""
+    for source in sources:
+        call = state.calls.get(source.uid)
+        if not source.is_only_awaited:
+            author = lesser_author(author, source.author if call is None else authors.author_of_values(state, call))
+    return author
 
 
 def check_steps(state: State, call: Call, sources: Sequence[InputSource]) -> None:

@@ -7,7 +7,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, Unavailable
-from tiflow.sched.actions import calls, inputs, limit_costs, limits, ordered_limits
+from tiflow.sched.actions import authors, calls, inputs, limit_costs, limits, ordered_limits
 from tiflow.sched.actions.duplicates.repeated_starts import Token, check_not_forgotten, make_room, take_id
 from tiflow.sched.actions.duplicates.unique_jobs import join_or_make_way
 from tiflow.sched.actions.inputs import InputSource
@@ -124,6 +124,7 @@ def create(
     if sources:
         inputs.check_steps(state, call, sources)
         call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
+        call = replace(call, author=inputs.author_of(state, sources))
 
     jobs = items = 0
     is_counted = level not in (Level.RUNNING, Level.DONE)
@@ -142,6 +143,8 @@ def create(
         state.chores.put(Chore(call.uid, Work.MARK_AWAITED))
     store = calls.wait if call.kind is Kind.CALL else store_owner
     call = store(state, call)
+    if owner is not None:
+        authors.lower(state, owner.uid, authors.author_of(state, call))
     if is_ordered:
         return ordered_limits.line_up(state, call, template)
     return call
@@ -253,6 +256,7 @@ def new_items(state: State, owner: Call, start: int, stop: int) -> Call:
     if overrides is not None:
         overrides = Overrides(overrides.names, replace(overrides.values, labels=(), on_failure=None, on_success=None))
     shared = CallRequest(request.function, project=request.project, overrides=overrides, origins=request.origins)
+    shared = replace(shared, author=owner.recorded_author)
     return Call(
         state.new_uid(),
         shared,

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from tiflow.sched.actions import calls, cancel_and_pause, follow_ups, inputs, jobs, maps, workflows
+from tiflow.sched.actions import authors, calls, cancel_and_pause, follow_ups, inputs, jobs, maps, workflows
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.schedules import runs
 from tiflow.sched.state import sizes
@@ -89,6 +89,8 @@ def release_slice(state: State, chore: Chore) -> None:
 
 
 def _release(state: State, row: Input, outcome: Outcome) -> None:
+    if not row.is_only_awaited and row.source in state.calls:  # it may have a lesser author by now
+        authors.lower(state, row.uid, state.calls[row.source].recorded_author)
     if row.step:
         workflows.end_awaiting_step(state, row.uid, row.step, outcome)
         return

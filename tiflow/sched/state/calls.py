@@ -6,10 +6,12 @@ the API differ only in `Call.owner`, and a job is a call that has an id.
 
 from enum import IntEnum
 from hashlib import blake2b
+from typing import Annotated
 
 from tiflow.sched.state.options import DEFAULT_PRIORITY, FollowUp, Overrides, Resources
+from tiflow.security.principal import lesser_author
 from tiflow.spec.model import DEFAULT_PROJECT, Blob, Millis, ScheduledTime
-from tiflow.spec.record import Record
+from tiflow.spec.record import Record, Since
 
 LEASE_ITEMS_MAX = 64  #: items of a map under one lease, so that a set of them is one 64-bit integer
 
@@ -212,6 +214,7 @@ class CallRequest(Record, frozen=True):
     #: The fences of the attempts with `at_most_once` that have started this work, directly or through other jobs, and
     #: were still running then. A shutdown must not leave them waiting for it. See `actions.lookup.with_origins`.
     origins: tuple[int, ...] = ()
+    author: Annotated[str, Since(5)] = ""  #: of the code, the arguments and the options; see `actions.authors`
 
     def digest_of_bytes(self) -> int:
         """Return a digest of the encoded arguments, as a substitute if the request's `digest` is unknown."""
@@ -454,6 +457,13 @@ class Call(Record, frozen=True):
     hold: Hold = Hold.NONE
     #: The `failures` that do not lengthen the backoff: they came before a new checkpoint, or chose their own delay.
     excused_failures: int = 0
+    #: Set if a version, a signal or an input has a lesser author than the request. That would be large to log again.
+    author: Annotated[str, Since(5)] = ""
+
+    @property
+    def recorded_author(self) -> str:
+        """The author of all that the call has received or run so far. See also `actions.authors.author_of`."""
+        return lesser_author(self.request.author, self.author) if self.author else self.request.author
 
     @property
     def is_prefetched(self) -> bool:

@@ -126,6 +126,7 @@ class Template(Record, frozen=True):
     app: str = ""
     #: Whether it is a deployed function that does not ask for its scheduled time, so that all its runs are alike.
     ignores_time: bool = False
+    author: Annotated[str, Since(5)] = ""  #: see `Release`. Anyone may send the code of a script, so it has ""
 
 
 class Release(Record, frozen=True):
@@ -144,6 +145,8 @@ class Release(Record, frozen=True):
     commit: Commit | None = None  #: of its newest deploy
     #: The encoded checksums of its files; empty if they are unknown. They are not in `payload`, which calls need.
     files: bytes = b""
+    #: Who has stored it; see `actions.authors`. A later deploy of the same version does not replace its content.
+    author: Annotated[str, Since(5)] = ""
 
 
 class Deploy(Record, frozen=True):

@@ -43,6 +43,7 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
             request = call.request
             force_setattr(request, "function", _shared_text(request.function))
             force_setattr(request, "by", _shared_text(request.by))
+            force_setattr(request, "author", _shared_text(request.author))
             force_setattr(call, "submitted_at_ms", _shared_number(call.submitted_at_ms))
             if call.kind is Kind.WORKFLOW:
                 new_workflows[call.uid] = call
@@ -51,6 +52,8 @@ def share_values(state: State, changes: dict[str, list[Change]]) -> None:
             if request.delay_ms:
                 force_setattr(request, "delay_ms", _shared_number(request.delay_ms))
                 force_setattr(call, "start_at_ms", _shared_number(call.start_at_ms))
+        if call.author:
+            force_setattr(call, "author", _shared_text(call.author))
         if call.keys:
             force_setattr(call, "keys", _keys_of_queue(state, call))
         if call.attempts:

@@ -51,7 +51,7 @@ def test_a_trial_has_a_token_only_while_the_leader_knows_it_and_its_app():
     master, fence = Master(), TRIAL_FENCE_MIN + 7
     master.deploy("v1", app="shop")
     authenticator = master.authenticator
-    authenticator.trial_of = {fence: ("e0", "shop"), fence + 2: ("e0", "red:deleted")}.get
+    authenticator.trial_of = {fence: ("e0", "shop", ""), fence + 2: ("e0", "red:deleted", "")}.get
 
     assert authenticator.by_token(task_token(KEY, fence, 0, 1)).projects == ("default",)
     for key, claimed in (b"x" * 32, fence), (KEY, fence + 1), (b"", fence + 1), (KEY, fence + 2):

@@ -24,7 +24,7 @@ from tiflow.rpc.api.call_streams import (
 )
 from tiflow.rpc.api.request import Refusal
 from tiflow.rpc.status import class_name
-from tiflow.sched.actions import calls, cancel_and_pause, limits, maps, submissions
+from tiflow.sched.actions import authors, calls, cancel_and_pause, limits, maps, submissions
 from tiflow.sched.actions.data import results
 from tiflow.sched.actions.inputs import InputSource
 from tiflow.sched.actions.lookup import options_of, rows_of_items, started_by
@@ -185,7 +185,7 @@ def _add_part(
     admitted = named_calls.admit_call(state, name, part.arguments, part.options, principal.name)
     if admitted.secrets:
         starting.store(state, admitted, level)
-    request = admitted.request
+    request = replace(admitted.request, author=authors.author_for(state, principal))
     if task is not None:
         request = started_by(state, request, task)
     uid = submissions.submit(state, job.uid, part.position, request, found.sources or admitted.sources, level)

@@ -14,6 +14,7 @@ from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.state.calls import Call, CallRequest, Event, Phase
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
+from tiflow.security.principal import lesser_author
 
 _input_of = attrgetter("arguments", "items", "scheduled")  #: the time becomes the argument for `tiflow.SCHEDULED`
 
@@ -47,6 +48,7 @@ def update(state: State, job: Call, request: CallRequest, level: Level, *, has_i
         preview=request.preview,
         limit_keys=request.limit_keys,
         blobs=request.blobs,
+        author=lesser_author(job.request.author, request.author),
     )
     updated = replace(job, request=newest, request_bytes=len(msgpack.encode(newest)))
     options = options_of(state, job)

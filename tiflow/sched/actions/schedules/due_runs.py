@@ -3,12 +3,12 @@
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition
-from tiflow.sched.actions import cancel_and_pause, follow_ups, jobs
+from tiflow.sched.actions import authors, cancel_and_pause, follow_ups, jobs
 from tiflow.sched.actions.duplicates import repeated_starts
 from tiflow.sched.actions.schedules import backfills, history, runs
 from tiflow.sched.actions.schedules.definitions import find_schedule, planned
 from tiflow.sched.actions.schedules.runs import Items
-from tiflow.sched.state.calls import Call, CallRequest, Code, FollowUpCause, Outcome, Phase, Role
+from tiflow.sched.state.calls import Call, CallRequest, Code, FollowUpCause, Kind, Outcome, Phase, Role
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
 from tiflow.sched.state.parts import Chore, Work
@@ -207,6 +207,7 @@ def _report(state: State, schedule: Schedule, run: CallRequest, failure: Outcome
         return
     cause = FollowUpCause(outcome=failure, schedule=schedule.name, ended_at_ms=state.clock.wall_ms, reason="other")
     request = follow_ups.request_of(follow_up, run, derive_key(run.key, "not-started", 1), cause)
+    request = replace(request, author=authors.author_of(state, Call(0, run, 0, kind=Kind.MAP)))
     started = follow_ups.start(state, request, f"{schedule.name}.on-failure")
     if started is not None:
         state.schedules.put(replace(schedule, follow_up=started.request.id))

@@ -21,6 +21,7 @@ from tiflow.sched.actions.workflows.steps import end_step, put_step
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import Call, CallRequest, Code, Outcome
 from tiflow.sched.state.state import State
+from tiflow.security.principal import lesser_author
 from tiflow.spec.steps import StepSpec
 
 #: The held calls may be what fills their project, and they cannot end without their new code.
@@ -45,6 +46,7 @@ def replace_code(
     if spec.needs != step.spec.needs:  # a replay does not compare all arguments, so it may pass other futures
         inputs.unlink(state, call.uid)
         call = jobs.with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
+        call = replace(call, author=lesser_author(call.author, inputs.author_of(state, sources)))
         step = replace(step, spec=replace(step.spec, needs=spec.needs))
     put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))  # its new order releases the call
     calls.wait(state, call)

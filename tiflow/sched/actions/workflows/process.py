@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tiflow.errors import InvalidArgument, NotFound, Rejected
-from tiflow.sched.actions import attempts, calls, cancel_and_pause, inputs, jobs, retries
+from tiflow.sched.actions import attempts, authors, calls, cancel_and_pause, inputs, jobs, retries
 from tiflow.sched.actions.busy import held_workflows, spare_quantum
 from tiflow.sched.actions.data import published
 from tiflow.sched.actions.duplicates import unique_jobs
@@ -248,6 +248,7 @@ def await_job(state: State, holder: LeaseHolder, spec: StepSpec, source: InputSo
     runs.check_can_wait(state, workflow, source.uid)
     step = add_step(state, replace(new_step(state, workflow, spec), job_id=job_id), Level.ADDED)
     inputs.link(state, workflow.uid, step.project, [source], spec.number)
+    authors.lower(state, workflow.uid, inputs.author_of(state, [source]))
     held_workflows.mark_awaited(state, source.uid)
     outcome = state.inputs[workflow.uid, spec.number, 0].outcome
     if outcome is not None:
@@ -303,7 +304,7 @@ def signal_job(state: State, holder: LeaseHolder, spec: StepSpec, job_id: str, v
     token = derive_key(key_of(state, workflow), spec.path)
     try:
         receiver = names.new_key("to", job_id, workflow.request.project)
-        signals.send_signal(state, receiver, uid, token, spec.name, value)
+        signals.send_signal(state, receiver, uid, token, spec.name, value, author=authors.author_of(state, workflow))
     except QuotaExceeded:
         raise
     except NotFound:  # the state does not know the jobs in the archive
@@ -473,7 +474,8 @@ def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: Call
         request = replace(request, handlers=handlers_above(state, parent))
     if parent.origins:
         request = with_origins(state, request, parent.origins)
-    return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled)
+    author = authors.author_of(state, workflow)
+    return replace(request, key=key, project=parent.project, by=parent.by, scheduled=parent.scheduled, author=author)
 
 
 def _first_attempt(

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from tiflow.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
+from tiflow.sched.actions import authors
 from tiflow.sched.actions.lookup import find_job, newest_step
 from tiflow.sched.actions.quotas import Level, check_quota
 from tiflow.sched.actions.workflows.steps import end_step, ended_after_newest, postpone_step
@@ -22,7 +23,15 @@ REPLY_BYTES_KEPT = 8 << 20  #: likewise, because their replies count toward the 
 
 
 def send_signal(
-    state: State, job_id: str, uid: int, token: str, name: str, value: bytes, *, is_of_start: bool = False
+    state: State,
+    job_id: str,
+    uid: int,
+    token: str,
+    name: str,
+    value: bytes,
+    *,
+    is_of_start: bool = False,
+    author: str = "",
 ) -> None:
     """Give a value to the next step of a workflow that waits for this name. A repeated `token` does nothing.
 
@@ -49,6 +58,7 @@ def send_signal(
         job.uid, token, name, state.new_uid(), value, project=job.request.project, is_of_start=is_of_start
     )
     check_quota(state, signal.project, Level.RUNNING, sizes.signal_bytes(signal))
+    authors.lower(state, job.uid, author)
     _put_signal(state, signal)
     if not progress.continues:  # otherwise the steps that wait belong to a round that has ended
         deliver(state, job.uid, name)
@@ -126,6 +136,7 @@ def move_signal(state: State, signal: Signal, uid: int) -> None:
     """
     _put_signal(state, replace(signal, value=b"", is_received=True, is_of_start=False))
     _put_signal(state, replace(signal, uid=uid))
+    authors.lower(state, uid, state.calls[signal.uid].recorded_author)
 
 
 def store_reply(state: State, step: Step, data: bytes) -> None:

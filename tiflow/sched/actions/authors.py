@@ -1,0 +1,46 @@
+"""Tracks who has written the code of a call. See `security.principal.may_do_more` for the form of an author.
+
+Loading a pickle runs code, so whoever passes one to a call becomes one of its authors. The least of them counts.
+"""
+
+from msgspec.structs import replace
+
+from tiflow.sched.actions.lookup import template_of
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import State
+from tiflow.security.principal import Principal, lesser_author
+
+AUTHORS_FORMAT = 5
+
+
+def author_for(state: State, principal: Principal) -> str:
+    """Return the author of the code that a principal sends. Until an upgrade is finalized, none is recorded."""
+    return principal.author if state.cluster_row.format >= AUTHORS_FORMAT else ""
+
+
+def author_of(state: State, call: Call) -> str:
+    """Return the author of a call, including the code of its running or next attempt."""
+    author, template = call.recorded_author, template_of(state, call)
+    if template is not None:
+        return lesser_author(author, template.author)
+    app = state.apps.get(call.request.function.partition("/")[0])
+    if app is not None:  # a deploy has removed the function, but an earlier version supplies its `on_failure`
+        for version in app.versions:
+            author = lesser_author(author, state.releases[app.name, version].author)
+    return author
+
+
+def author_of_values(state: State, call: Call) -> str:
+    """Return the author of the values that a call has returned or will return."""
+    if call.outcome is not None and call.started_at_ms:  # a later deploy changes nothing
+        return call.recorded_author
+    return author_of(state, call)
+
+
+def lower(state: State, uid: int, author: str) -> None:
+    """Record that a call receives code of this author. So do its owners, which receive its outcome."""
+    while author and (call := state.calls.get(uid)) is not None:
+        old = call.recorded_author
+        if (new := lesser_author(old, author)) != old:
+            state.calls.put(replace(call, author=new))
+        uid = call.owner
