@@ -40,6 +40,7 @@ from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.overview import GetOverview
 from tiflow.rpc.api.request import Request as ApiRequest
+from tiflow.rpc.options import DEV_CLUSTER
 from tiflow.security import certificates
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import Principal
@@ -231,6 +232,7 @@ class Cluster:
         patches: Mapping[str, str] | None = None,
         shared: bool = False,
         ports: Sequence[int] | None = None,
+        trusts_tasks: bool = True,
     ) -> None:
         """Prepare the cluster; `start` runs it.
 
@@ -244,6 +246,7 @@ class Cluster:
             patches: code for `patch`, by the name of the process.
             shared: this is the cluster of tests/api, the only cluster that may start outside tests/system.
             ports: the `ports` of an earlier cluster whose data is in `data_dir`; None: free ports.
+            trusts_tasks: as in `tiflow dev`, executors without a task user run every project and every author.
         """
         self._shared = shared
         self.failed = False  #: whether the test has failed; then the directory is kept
@@ -255,7 +258,7 @@ class Cluster:
         self.directory.mkdir(parents=True, exist_ok=True)
         self._token = uuid4().hex
         self.user_token = ""  #: with which commands and `Http.of` call; "": that of the administrator
-        self._env = self._environment(env or {})
+        self._env = self._environment(env or {}) | ({DEV_CLUSTER: "1"} if trusts_tasks else {})
         # modules that are already loaded would ignore the variables, but those of Podman are for another program
         self._forks = all(name.startswith("CONTAINERS_") for name in env or {})
         self._slots = slots

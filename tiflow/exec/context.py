@@ -56,6 +56,7 @@ class ExecutorContext:
     tasks: Scope  #: background tasks that live at most as long as the executor; a failure stops the executor
     memory_bytes: int = AMOUNT_MAX  #: the resource `memory` of this executor
     gpus: Gpus = field(default_factory=Gpus)
+    hidden_paths: tuple[str, ...] = ()  #: what the sandbox hides from tasks
     image_engine: str = ""  #: the program that pulls images; "": this executor runs no containers
     is_dev: bool = False  #: whether `tiflow dev` has started this executor
     cluster: JoinedCluster = field(default_factory=JoinedCluster)

@@ -47,7 +47,7 @@ from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.exec.worker.protocol.settings import Settings
 from tiflow.python.pickling import versions
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.options import RESERVED_ADDRESS, SERVER_OPTIONS
+from tiflow.rpc.options import DEV_CLUSTER, RESERVED_ADDRESS, SERVER_OPTIONS
 from tiflow.rpc.server import Connections, GuardedServer
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
 from tiflow.rpc.to_peers import Channels, Masters
@@ -413,6 +413,7 @@ def _context(startup: Startup, tasks: Scope, key: bytes) -> ExecutorContext:
         channels=channels,
         masters=Masters(channels, config.join),
         tasks=tasks,
+        hidden_paths=tuple(confinement.policy.hidden),
         image_engine=confinement.labels.get(CONTAINERS_LABEL, ""),
         memory_bytes=startup.resources.get("memory", AMOUNT_MAX),
     )
@@ -435,6 +436,7 @@ def _identity(startup: Startup) -> pb.Hello:
         location=location(startup.settings.data_dir),
         installation=installation(startup.settings.data_dir),
         machine=machine(),
+        lacks_task_user=not (config.sandbox.user or os.environ.get(DEV_CLUSTER)),
     )
 
 

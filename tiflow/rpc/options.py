@@ -8,6 +8,8 @@ Option: TypeAlias = tuple[str, int]
 MESSAGE_BYTES_MAX = 16 << 20
 #: names an address that `tiflow dev` has reserved for its child, which must then bind it with SO_REUSEPORT
 RESERVED_ADDRESS = "TIFLOW_RESERVED_ADDRESS"
+#: set for the processes of `tiflow dev`, where all projects belong to one person and may share a user
+DEV_CLUSTER = "TIFLOW_DEV_CLUSTER"
 
 CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),

@@ -54,7 +54,7 @@ class ExecutorMessage(_message.Message):
     def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., draining: _Optional[_Union[Draining, _Mapping]] = ..., kept: _Optional[_Union[Kept, _Mapping]] = ..., held: _Optional[_Union[Held, _Mapping]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., step_calls: _Optional[_Iterable[_Union[StepCall, _Mapping]]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "key", "machine", "dedicated_projects", "dedicated_label", "has_lapsed", "installation")
+    __slots__ = ("uid", "boot_id", "incarnation", "name", "address", "slots", "labels", "version", "held", "cluster_id", "gone", "draining", "capacity", "location", "unreachable", "key", "lacks_task_user", "machine", "dedicated_projects", "dedicated_label", "has_lapsed", "installation")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -85,6 +85,7 @@ class Hello(_message.Message):
     LOCATION_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
+    LACKS_TASK_USER_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     DEDICATED_PROJECTS_FIELD_NUMBER: _ClassVar[int]
     DEDICATED_LABEL_FIELD_NUMBER: _ClassVar[int]
@@ -106,15 +107,16 @@ class Hello(_message.Message):
     location: str
     unreachable: _containers.RepeatedScalarFieldContainer[str]
     key: bytes
+    lacks_task_user: bool
     machine: str
     dedicated_projects: _containers.RepeatedScalarFieldContainer[str]
     dedicated_label: str
     has_lapsed: bool
     installation: str
-    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ..., has_lapsed: bool = ..., installation: _Optional[str] = ...) -> None: ...
+    def __init__(self, uid: _Optional[str] = ..., boot_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., name: _Optional[str] = ..., address: _Optional[str] = ..., slots: _Optional[int] = ..., labels: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., held: _Optional[_Iterable[int]] = ..., cluster_id: _Optional[str] = ..., gone: bool = ..., draining: bool = ..., capacity: _Optional[_Mapping[str, int]] = ..., location: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., key: _Optional[bytes] = ..., lacks_task_user: bool = ..., machine: _Optional[str] = ..., dedicated_projects: _Optional[_Iterable[str]] = ..., dedicated_label: _Optional[str] = ..., has_lapsed: bool = ..., installation: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("seq", "unhealthy", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage", "apps", "certificate_due_ms", "load_failures", "disk_left_bytes", "slow_imports")
+    __slots__ = ("seq", "unhealthy", "reads_credentials", "stuck", "clock_offset_ms", "hold", "lease_left_ms", "preparing", "full_projects", "usage", "apps", "certificate_due_ms", "load_failures", "disk_left_bytes", "slow_imports")
     class PreparingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -131,6 +133,7 @@ class Heartbeat(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     SEQ_FIELD_NUMBER: _ClassVar[int]
     UNHEALTHY_FIELD_NUMBER: _ClassVar[int]
+    READS_CREDENTIALS_FIELD_NUMBER: _ClassVar[int]
     STUCK_FIELD_NUMBER: _ClassVar[int]
     CLOCK_OFFSET_MS_FIELD_NUMBER: _ClassVar[int]
     HOLD_FIELD_NUMBER: _ClassVar[int]
@@ -145,6 +148,7 @@ class Heartbeat(_message.Message):
     SLOW_IMPORTS_FIELD_NUMBER: _ClassVar[int]
     seq: int
     unhealthy: str
+    reads_credentials: bool
     stuck: str
     clock_offset_ms: int
     hold: int
@@ -157,7 +161,7 @@ class Heartbeat(_message.Message):
     load_failures: LoadFailures
     disk_left_bytes: int
     slow_imports: _containers.ScalarMap[str, str]
-    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., apps: _Optional[_Iterable[_Union[AppInUse, _Mapping]]] = ..., certificate_due_ms: _Optional[int] = ..., load_failures: _Optional[_Union[LoadFailures, _Mapping]] = ..., disk_left_bytes: _Optional[int] = ..., slow_imports: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    def __init__(self, seq: _Optional[int] = ..., unhealthy: _Optional[str] = ..., reads_credentials: bool = ..., stuck: _Optional[str] = ..., clock_offset_ms: _Optional[int] = ..., hold: _Optional[int] = ..., lease_left_ms: _Optional[int] = ..., preparing: _Optional[_Mapping[int, str]] = ..., full_projects: _Optional[_Iterable[str]] = ..., usage: _Optional[_Union[Usage, _Mapping]] = ..., apps: _Optional[_Iterable[_Union[AppInUse, _Mapping]]] = ..., certificate_due_ms: _Optional[int] = ..., load_failures: _Optional[_Union[LoadFailures, _Mapping]] = ..., disk_left_bytes: _Optional[int] = ..., slow_imports: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class LoadFailures(_message.Message):
     __slots__ = ("versions",)
@@ -378,7 +382,7 @@ class LeaderMessage(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignments: _Optional[_Union[Assignments, _Mapping]] = ..., revoke: _Optional[_Union[Revoke, _Mapping]] = ..., events_ack: _Optional[_Union[EventsAck, _Mapping]] = ..., lease_grant: _Optional[_Union[LeaseGrant, _Mapping]] = ..., expired: _Optional[_Union[Expired, _Mapping]] = ..., redirect: _Optional[_Union[Redirect, _Mapping]] = ..., refused: _Optional[_Union[Refused, _Mapping]] = ..., long_leases: _Optional[_Union[LongLeases, _Mapping]] = ..., deleted: _Optional[_Union[Deleted, _Mapping]] = ..., ended: _Optional[_Union[Ended, _Mapping]] = ..., warm_up: _Optional[_Union[WarmUp, _Mapping]] = ..., blocked: _Optional[_Union[Blocked, _Mapping]] = ..., step_answer: _Optional[_Union[StepAnswer, _Mapping]] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., more: _Optional[_Iterable[_Union[LeaderMessage, _Mapping]]] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "format", "access", "histories", "store_dir")
+    __slots__ = ("cluster_id", "incarnation", "term", "ttl_ms", "keepalive_ms", "masters", "unknown", "replaces", "relayed_from", "stretch_ms", "format", "access", "credential_paths", "histories", "store_dir")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -391,6 +395,7 @@ class Welcome(_message.Message):
     STRETCH_MS_FIELD_NUMBER: _ClassVar[int]
     FORMAT_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
+    CREDENTIAL_PATHS_FIELD_NUMBER: _ClassVar[int]
     HISTORIES_FIELD_NUMBER: _ClassVar[int]
     STORE_DIR_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
@@ -405,9 +410,10 @@ class Welcome(_message.Message):
     stretch_ms: int
     format: int
     access: Access
+    credential_paths: _containers.RepeatedScalarFieldContainer[str]
     histories: _containers.RepeatedCompositeFieldContainer[History]
     store_dir: str
-    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ..., format: _Optional[int] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., histories: _Optional[_Iterable[_Union[History, _Mapping]]] = ..., store_dir: _Optional[str] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., term: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keepalive_ms: _Optional[int] = ..., masters: _Optional[_Iterable[str]] = ..., unknown: _Optional[_Iterable[int]] = ..., replaces: _Optional[str] = ..., relayed_from: _Optional[str] = ..., stretch_ms: _Optional[int] = ..., format: _Optional[int] = ..., access: _Optional[_Union[Access, _Mapping]] = ..., credential_paths: _Optional[_Iterable[str]] = ..., histories: _Optional[_Iterable[_Union[History, _Mapping]]] = ..., store_dir: _Optional[str] = ...) -> None: ...
 
 class History(_message.Message):
     __slots__ = ("id", "after")

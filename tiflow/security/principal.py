@@ -59,7 +59,7 @@ class Principal(Struct, frozen=True, cache_hash=True):
         """The author of the code that the principal sends; "" if it sends only data, or if its author is unknown."""
         if self.kind == USER and self.has_role(SUBMITTER):
             return self.rights
-        return self.task_author
+        return ADMIN if self.kind == UNVERIFIED else self.task_author
 
     def has_role(self, role: str) -> bool:
         """Whether the principal has this role from ROLES, or a higher role."""

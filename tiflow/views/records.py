@@ -78,8 +78,8 @@ class Acknowledged(Struct, frozen=True):
 class Filter(Struct, frozen=True):
     """A condition that an executor has to meet to run a task."""
 
-    #: disk, connected, drain, version, selector, capacity, project, dedicated, slots, resource, max-per-executor,
-    #: lost or heartbeat
+    #: disk, connected, drain, version, selector, capacity, project, dedicated, sandbox-user, credentials, slots,
+    #: resource, max-per-executor, lost or heartbeat
     name: str
     wants: str  #: required value, as in a job file, for example "gpu=1"
     removes: int  #: number of executors that do not meet this condition

@@ -31,7 +31,7 @@ from tiflow.client.connecting.contexts import read_config
 from tiflow.config.settings import prepare_data_dir
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError, Unavailable
 from tiflow.exec.linux.trees import remove_tree
-from tiflow.rpc.options import RESERVED_ADDRESS
+from tiflow.rpc.options import DEV_CLUSTER, RESERVED_ADDRESS
 from tiflow.security.files import write_file
 from tiflow.security.tokens import read_token, saved_token_path
 from tiflow.spec.model import GRACE_MS_MAX
@@ -236,7 +236,7 @@ class DevCluster:
                     stdout=subprocess.PIPE if has_feed else log,
                     stderr=log,
                     process_group=0,  # Ctrl-C reaches only this process, which then stops the others in order
-                    env=os.environ | {RESERVED_ADDRESS: child.addr},
+                    env=os.environ | {RESERVED_ADDRESS: child.addr, DEV_CLUSTER: "1"},
                     preexec_fn=partial(die_with_parent, os.getpid()),
                 )
 

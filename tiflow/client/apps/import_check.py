@@ -86,15 +86,18 @@ def _check_executors(client: AnyClient, app: str, version: AppVersion) -> None:
 
 
 def _check_not_kept_out(app: str, job: Job[bytes]) -> None:
-    """Fail at once if the leader says that all matching executors are dedicated to other work."""
+    """Fail at once if the leader says that all matching executors are reserved for other work."""
     for explanation in job.info().explanations:
         refusing = {one.name: one for one in explanation.filters if one.removes}
-        last = refusing.get("dedicated") or refusing.get("project")
+        kinds = "credentials", "sandbox-user", "dedicated", "project"
+        last = next((refusing[name] for name in kinds if name in refusing), None)
         if last is None or last.leaves or "connected" in refusing:  # a suitable executor may be reconnecting
             continue
         remedy = "start an executor for this project, or deploy to another project"
         if last.name == "dedicated":
             remedy = "add such a selector to `selectors` in [tool.tiflow], or start an executor that is not dedicated"
+        elif last.name != "project":
+            remedy = "see docs/operate/sandbox.md"
         raise FailedPrecondition(
             f"app {app} was not deployed: a new version must be imported on an executor first, and no executor "
             f"accepts it ({explanation.reason}); {remedy}"

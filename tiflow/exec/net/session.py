@@ -34,9 +34,11 @@ from tiflow.exec.reports import convert, reporter, spool
 from tiflow.exec.run.job_data import JobData
 from tiflow.exec.run.runner import AgentRunner
 from tiflow.exec.run.step_calls import GATHER_S
+from tiflow.exec.sandboxes.confinement import reads_credentials
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.rpc.status import CallError, StatusCode, is_ours
+from tiflow.security.local_key import LocalKey
 from tiflow.spec.causes import Cause
 from tiflow.spec.deployed.calls import OUTDATED
 
@@ -112,6 +114,9 @@ class LeaderSession:
         self._unreachable: dict[str, float] = {}  #: master → time of the last failed connection
         self._clock_offset_ms = 0
         self._certificate_due_ms = 0  #: see `pb.Heartbeat`
+        #: of all leaders so far. Without TLS, the executor's own key also proves that its holder is a master
+        self._credential_paths = {context.credentials.path} if isinstance(context.credentials, LocalKey) else set()
+        self._reads_credentials = False  #: it stays set, because a stopped master leaves its data directory behind
         self._boot_id = new_uid(self._rng)
         self._incarnation = 0
         self._cluster_id = ""
@@ -345,6 +350,7 @@ class LeaderSession:
         self._timing = SessionTiming.of(welcome)
         self._templates = ReceivedTemplates()  # their preparations also depend on the addresses of the masters
         self._take_access(welcome.access)
+        self._credential_paths.update(welcome.credential_paths)
         # if the cluster has moved, attempts to reach its former masters would use up the lease in each election
         former, self._announced = self._announced - {address, *welcome.masters}, set(welcome.masters)
         self._masters = [one for one in dict.fromkeys([*self._masters, *welcome.masters]) if one not in former]
@@ -520,6 +526,10 @@ class LeaderSession:
         beat.clock_offset_ms, beat.hold = self._clock_offset_ms, self._hold.revision
         beat.lease_left_ms = math.ceil(self._lease_left_s() * 1_000)
         beat.certificate_due_ms = self._certificate_due_ms
+        if self._identity.lacks_task_user and not self._reads_credentials:  # a master may start here at any time
+            context = self._context
+            self._reads_credentials = reads_credentials(self._credential_paths, context.config, context.hidden_paths)
+        beat.reads_credentials = self._reads_credentials
         beat.disk_left_bytes = self._context.disk_space.left_bytes
         beat.full_projects.extend(self._context.disk_space.full_projects)
         beat.apps.extend(self._runner.ready_apps.take_report())

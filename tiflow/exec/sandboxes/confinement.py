@@ -4,6 +4,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterable
+from glob import escape, glob
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
@@ -102,6 +103,16 @@ def set_up(config: ExecutorConfig, config_path: str, data_dir: str) -> Confineme
         else:
             log.info("containers_not_offered", remedy=f"use Linux 5.11 or newer, and {_NAMESPACES}")
     return Confinement(policy, labels)
+
+
+def reads_credentials(leader_paths: Iterable[str], config: ExecutorConfig, hidden: Iterable[str]) -> bool:
+    """Whether tasks that run as this process's user can read the credentials of a master.
+
+    Only an attempt tells, because containers on one host share no files. Besides the leader's files, this tries the
+    tokens that the other masters of this user save for clients."""
+    own = {os.path.abspath(path) for _, path in config.security.private_files()}  # machines may use equal paths
+    saved = [path for path in glob(f"{escape(str(config_dir()))}/tokens/*") if not path.endswith(".pem")]
+    return any(not _is_in(path, hidden) for path in _readable({*leader_paths, *saved} - own))
 
 
 def _policy(config: ExecutorConfig, config_path: str, data_dir: str) -> Policy:

@@ -26,6 +26,14 @@ ADMIN_TOKEN = "admin-token"  #: name of a file in the data directory
 log = structlog.get_logger()
 
 
+def credential_paths(config: MasterConfig) -> list[str]:
+    """Return the files whose reader could act as this master or as an administrator."""
+    security = config.security
+    admins = [token.file for token in security.tokens if token.role == ADMIN]
+    paths = f"{config.data_dir}/{ADMIN_TOKEN}", security.key_path, security.ca_key_path, *admins
+    return [os.path.abspath(path) for path in paths if path]
+
+
 class MasterIdentity:
     """This master's credentials: its certificate, the CA and its tokens. The constructor loads or creates their
     files, and raises TiflowError or OSError.

@@ -10,6 +10,7 @@ from tiflow.errors import (
     FailedPrecondition,
     Unavailable,
 )
+from tiflow.master.auth.identity import credential_paths
 from tiflow.master.executors.dispatch import Dispatcher, leased_calls
 from tiflow.master.executors.lease_renewal import ExecutorLeases
 from tiflow.master.executors.session import Session
@@ -18,6 +19,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import executors
 from tiflow.sched.actions.admin.tokens import check_final
 from tiflow.sched.actions.lookup import live_executor
+from tiflow.sched.plan.shared_users import Exposure
 from tiflow.sched.state.cluster import Ending, Executor
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller, Principal
@@ -86,6 +88,7 @@ class Registration:
         session = Session(executor.uid, executor.incarnation, executor.name, self._throttle)
         session.draining, session.relay = hello.draining, caller.forwarded
         session.caller, session.key, session.machine = caller, hello.key[:KEY_BYTES], hello.machine[:64]
+        session.exposure = Exposure.CREDENTIALS if hello.lacks_task_user else None  # until its first heartbeat
         self._leases.expect_heartbeat(session)
         self._sessions[executor.uid] = session
         self._welcome(session, executor, set(hello.held))
@@ -182,6 +185,7 @@ class Registration:
                     format=state.cluster_row.format,
                     masters=self._masters,
                     access=self._dispatcher.access(),
+                    credential_paths=credential_paths(self._term.config) if session.exposure else (),
                     unknown=sorted(held - {call.lease.fence for call in leased if call.lease}),
                 )
             )

@@ -11,6 +11,7 @@ from tiflow.daemon.throttle import LoopThrottle
 from tiflow.master.executors.templates import SentTemplates
 from tiflow.master.executors.usage import Sample
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.plan.shared_users import Exposure
 from tiflow.security.principal import STRANGER, Caller
 from tiflow.spec.model import ERROR_CHARS_MAX, START_AT_MS_MAX
 
@@ -43,6 +44,7 @@ class Session:
         self.unhealthy = ""  #: why the executor cannot take tasks; "": it is healthy
         self.full_projects: list[str] = []  #: see `exec.data.disk_space`
         self.load_failures: dict[tuple[str, str], str] = {}  #: the errors, by the key of each `Release`
+        self.exposure: Exposure | None = None  #: None if the executor has a task user
         self.slow_imports: dict[str, str] = {}  #: see `pb.Heartbeat`
         self.stuck = ""  #: processes that cannot be killed; "": none
         self.preparing: dict[int, str] = {}  #: by job uid: what the executor does before tasks can start
@@ -95,6 +97,8 @@ class Session:
         self.hold, self.disk_left_bytes = beat.hold, beat.disk_left_bytes
         self.certificate_due_ms = min(beat.certificate_due_ms, START_AT_MS_MAX)  # it must be a valid date
         self.full_projects = beat.full_projects[:FULL_PROJECTS_MAX]
+        if self.exposure is not None:
+            self.exposure = Exposure.CREDENTIALS if beat.reads_credentials else Exposure.PROJECTS
         if beat.HasField("load_failures"):
             failures = beat.load_failures.versions[:LOAD_FAILURES_MAX]
             self.load_failures = {(one.app, one.version): one.error[:ERROR_CHARS_MAX] for one in failures}

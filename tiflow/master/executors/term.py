@@ -11,6 +11,7 @@ from tiflow.master.executors.session import Session
 from tiflow.master.replica.machine import Listener
 from tiflow.master.replica.replica import Replica
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.sched.plan.shared_users import Exposure
 from tiflow.sched.state.state import State
 
 #: A proposal fails with these errors when the leadership ends or the disk is full. The work is not lost, because this
@@ -32,6 +33,7 @@ class Term:
         self.sessions: dict[str, Session] = {}  #: by the uid of the executor
         self.available: set[str] = set()  #: the uids of the executors whose sessions take tasks
         self.load_failures: dict[str, dict[tuple[str, str], str]] = {}  #: see `Conditions.load_failures`
+        self.exposures: dict[str, Exposure] = {}  #: see `Conditions.exposures`
         self.awaited: dict[str, frozenset[int]] = {}  #: see `Conditions.awaited`
         self.stopping_allocations: set[int] = set()  #: see `Conditions.stopping`
         #: Spreads the reads and writes of all sessions over iterations of the event loop.
@@ -58,6 +60,12 @@ class Term:
             self.load_failures[uid] = failures
             if not failures:
                 del self.load_failures[uid]
+            self.proposer.wake_planner()
+        exposure = None if current is None else current.exposure
+        if exposure is not self.exposures.get(uid):
+            self.exposures.pop(uid, None)
+            if exposure is not None:
+                self.exposures[uid] = exposure
             self.proposer.wake_planner()
         if session.awaited or uid in self.awaited:
             self._review_shutdown(uid, current)

@@ -19,6 +19,7 @@ from tiflow.master.translation import payloads, releases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.executors import GetTrial
 from tiflow.sched.actions.lookup import project_uid
+from tiflow.sched.plan import shared_users
 from tiflow.sched.plan.fit import unsuitable
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Release
@@ -60,6 +61,8 @@ class Trials:
         """Return the module:qualname of each function of a version that an executor could run."""
         state = self._term.state
         executor = state.executors[session.executor_uid]
+        if shared_users.obstacle(executor, session.exposure, release.project, release.author) is not None:
+            return []
         return [
             target
             for target, name in payloads.names_by_target(state, release).items()

@@ -25,6 +25,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions.admin.secrets import is_usable
 from tiflow.sched.actions.lookup import project_uid
 from tiflow.sched.machine import Applied
+from tiflow.sched.plan import shared_users
 from tiflow.sched.plan.fit import unsuitable
 from tiflow.sched.state.cluster import App, Template
 from tiflow.sched.state.state import State
@@ -136,6 +137,8 @@ def _may_run(state: State, secrets: SecretStore, session: Session, template: Tem
         return False
     app = state.apps.get(template.app)
     if app is None or app.is_paused or unsuitable(executor, template.project, template.options) is not None:
+        return False
+    if shared_users.obstacle(executor, session.exposure, template.project, template.author) is not None:
         return False
     return all(is_usable(state, secrets.key_ids, name) for name in template.options.secrets)
 

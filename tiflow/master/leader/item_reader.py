@@ -16,6 +16,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.to_peers import Channels
 from tiflow.sched.actions.lookup import project_uid
 from tiflow.sched.actions.schedules.runs import Items
+from tiflow.sched.plan import shared_users
 from tiflow.sched.plan.fit import unsuitable
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.schedules import Schedule
@@ -69,6 +70,10 @@ class ItemReader:
         fitting = [one for one in alive if unsuitable(one, schedule.project, options) is None]
         source = schedule.items_glob or schedule.items_file
         reason = f"cannot read {source}: no executor that the job may run on is connected"
+        if fitting:
+            reason += "; start one with --sandbox-user"
+        exposures, project, author = self._term.exposures, schedule.project, schedule.request.author
+        fitting = [one for one in fitting if not shared_users.obstacle(one, exposures.get(one.uid), project, author)]
         request = pb.ReadItemsRequest(
             glob=schedule.items_glob,
             file=schedule.items_file,

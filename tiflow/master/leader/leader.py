@@ -93,6 +93,7 @@ class Leader:
             has_worker=self._has_worker,
             checks_deploy=self._checks_deploy,
             load_failures=term.load_failures,
+            exposures=term.exposures,
             release_of=lambda call: releases.key_of_call(term.state, call),
             is_entry_late=self._proposer.is_entry_late,
             has_missed_heartbeat=self.leases.has_missed_heartbeat,

@@ -34,6 +34,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.sched.actions import workflows
 from tiflow.sched.actions.lookup import call_with_fence, key_of
 from tiflow.sched.actions.quotas import QuotaExceeded
+from tiflow.sched.plan import shared_users
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.loads import add_to
 from tiflow.sched.state.state import State
@@ -117,7 +118,7 @@ class StepRequests:
             try:
                 future.result()
                 must_leave = session.draining and not self._is_awaited(session, message.fence)
-                reply = EXIT if must_leave else self._reply(self._machine.state, admitted)
+                reply = EXIT if must_leave else self._reply(session, self._machine.state, admitted)
             except Exception:  # noqa: BLE001  the task meets the error again, and handles it
                 if not session.closed:
                     self._term.spawn_for(session, self._serve(session, message, admitted.request))
@@ -202,14 +203,19 @@ class StepRequests:
             await self._linger(admitted)
         if session.draining and call.kind is Kind.WORKFLOW and not self._is_awaited(session, message.fence):
             return EXIT  # between two steps, nothing is interrupted
-        return self._reply(term.state, admitted)
+        return self._reply(session, term.state, admitted)
 
     def _is_awaited(self, session: Session, fence: int) -> bool:
         """Whether a workflow may stay on an executor that is shutting down, because a task there has started it."""
         call = call_with_fence(self._term.state, fence)
         return call is not None and not session.awaited.isdisjoint(call.request.origins)
 
-    def _reply(self, state: State, admitted: CheckedSteps) -> StepReply:
+    def _reply(self, session: Session, state: State, admitted: CheckedSteps) -> StepReply:
+        call = state.calls.get(admitted.holder.uid)
+        if session.exposure is not None and call is not None and call.kind is Kind.WORKFLOW:
+            executor = state.executors[session.executor_uid]
+            if shared_users.obstacle(executor, session.exposure, call.request.project, call.recorded_author):
+                return EXIT  # a signal or a result of a lesser author has arrived, which this process must not load
         reply = step_requests.reply(state, admitted)
         if state.index.sched_classes and self._proposer.planner.must_yield_slot(admitted.holder.uid):
             return replace(reply, must_yield_slot=True)

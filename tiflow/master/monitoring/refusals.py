@@ -14,6 +14,7 @@ CLASSES_MAX: Final = 10_000  #: scheduling classes among which one is chosen
 FILTERS: Final = (
     *("disk", "connected", "drain", "selector", "capacity", "slots", "resource", "max-per-executor", "lost"),
     *("project", "dedicated", "version", "heartbeat", "reserved", "gang-size", "gang"),
+    *("sandbox-user", "credentials"),
     *("quota", "limit", "secret", "backoff", "none"),
 )
 

@@ -82,10 +82,12 @@ class WaitReasons:
         return WaitReason()
 
 
+_LASTING = ("disk", "drain", "version", "selector", "capacity", "project", "dedicated", "sandbox-user", "credentials")
+
+
 def _reason(job: JobInfo, first: Explanation | None) -> WaitReason:
     if first is None:
         return WaitReason(None, False, job.revision, monotonic())
-    lasting = ("disk", "drain", "version", "selector", "capacity", "project", "dedicated")
-    has_none = any(one.name in lasting and not one.leaves for one in first.filters)
+    has_none = any(one.name in _LASTING and not one.leaves for one in first.filters)
     is_urgent = has_none or first.cause == "room"
     return WaitReason(first, is_urgent, job.revision, monotonic())

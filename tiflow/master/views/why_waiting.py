@@ -533,6 +533,10 @@ def _conditions(
     if Reason.DEDICATED_LABEL in obstacles:
         labels = sorted(one.subject for one in found.executors if one.reason is Reason.DEDICATED_LABEL)
         yield "dedicated", _NOT_DEDICATED + " or ".join(labels[:NAMES_MAX]), Reason.DEDICATED_LABEL, None
+    if Reason.SHARED_USER in obstacles:
+        yield "sandbox-user", f"a separate user for project {call.request.project}", Reason.SHARED_USER, None
+    if Reason.READS_CREDENTIALS in obstacles:
+        yield "credentials", "tasks that cannot read a master's credentials", Reason.READS_CREDENTIALS, None
     if Reason.DISK in obstacles:
         wants = f"room for more results and output files of project {call.request.project}"
         yield "disk", wants, Reason.DISK, None
@@ -618,6 +622,8 @@ def _missing(filters: tuple[Filter, ...], alive: int) -> str:
             return one.wants
     if any(one.name == "version" for one in filters):
         return "an executor that can load its app"
+    if any(one.name in ("sandbox-user", "credentials") and not one.leaves for one in filters):
+        return "an executor with --sandbox-user"
     if any(one.name in ("project", "dedicated") and not one.leaves for one in filters):
         return "an executor that is not dedicated to other work"
     return ""
@@ -645,6 +651,16 @@ def _sentence(one: Filter, alive: int) -> str:
         case "dedicated":
             labels = one.wants.removeprefix(_NOT_DEDICATED)
             return f"{removed} are dedicated to tasks with the selector {labels}"
+        case "sandbox-user":
+            return (
+                f"{removed} run all tasks as one user, so they serve only the project default; start them with "
+                "--sandbox-user, or name this project in --dedicated-projects"
+            )
+        case "credentials":
+            return (
+                f"{removed} let tasks read a master's credentials, so they run only the code of administrators; "
+                "start them with --sandbox-user"
+            )
         case "disk":
             return f"{removed} have no {one.wants}; delete ended jobs of this project, or add disk space"
         case "slots":

@@ -37,10 +37,12 @@ def author_of_values(state: State, call: Call) -> str:
     return author_of(state, call)
 
 
-def lower(state: State, uid: int, author: str) -> None:
-    """Record that a call receives code of this author. So do its owners, which receive its outcome."""
+def lower(state: State, uid: int, author: str, *, is_of_version: bool = False) -> None:
+    """Record that a call receives code of this author. So do its owners, which receive its outcome.
+
+    A call without an author keeps running on any executor, until it moves to a version that has an author."""
     while author and (call := state.calls.get(uid)) is not None:
         old = call.recorded_author
-        if (new := lesser_author(old, author)) != old:
+        if (old or is_of_version) and (new := lesser_author(old, author)) != old:
             state.calls.put(replace(call, author=new))
         uid = call.owner

@@ -194,7 +194,8 @@ def grant(
         started_at_ms=call.started_at_ms or wall_ms,
     )
     state.calls.put(granted)
-    authors.lower(state, granted.uid, template.author)
+    if template.author not in ("", call.request.author):
+        authors.lower(state, granted.uid, template.author, is_of_version=True)
     return rest
 
 

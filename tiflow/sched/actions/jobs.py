@@ -19,6 +19,7 @@ from tiflow.sched.state.cluster import Receipt, Template
 from tiflow.sched.state.options import DEFAULT_PRIORITY, CallOptions, Overrides, overridden
 from tiflow.sched.state.parts import WHOLE, Chore, Map, Work, WorkflowRow
 from tiflow.sched.state.state import State
+from tiflow.security.principal import lesser_author
 from tiflow.spec.gangs import GANG_TASKS_MAX
 from tiflow.spec.idempotency_keys import derive_key, id_is_taken
 from tiflow.spec.model import ORDINARY_KEEP_MS_MAX, Millis
@@ -92,6 +93,8 @@ def create(
     if request.function in state.index.scheduled and owner is None and not (request.client or request.schedule):
         request = replace(request, schedule=state.index.scheduled[request.function])  # it waits for its turn
     template = find_template(state, request, owner.version if owner is not None else "")
+    if template.author not in ("", request.author):  # now, so that the first grant does not change the call's queue
+        request = replace(request, author=lesser_author(request.author, template.author))
     options = template.options
     if request.overrides is not None:
         options = overridden(options, request.overrides)
@@ -124,6 +127,7 @@ def create(
     if sources:
         inputs.check_steps(state, call, sources)
         call = with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
+    if sources and request.author:
         call = replace(call, author=inputs.author_of(state, sources))
 
     jobs = items = 0
@@ -143,8 +147,8 @@ def create(
         state.chores.put(Chore(call.uid, Work.MARK_AWAITED))
     store = calls.wait if call.kind is Kind.CALL else store_owner
     call = store(state, call)
-    if owner is not None:
-        authors.lower(state, owner.uid, authors.author_of(state, call))
+    if owner is not None and (call.author or request.author != owner.request.author):
+        authors.lower(state, owner.uid, call.recorded_author)
     if is_ordered:
         return ordered_limits.line_up(state, call, template)
     return call

@@ -13,7 +13,7 @@ that places calls:
    Both take the records in `demands`, and return `obstacles`.
 2. `executor_choice` chooses an executor on which `fit` finds room, or an allocation that short or async calls can
    share as long as no `contenders` want its slot. `gpus` assigns the devices. Calls that run one at a time follow
-   their `warmth`, and `dedicated_executors` accept only some calls.
+   their `warmth`, and `dedicated_executors` and `shared_users` accept only some calls.
 3. `actions.grants` writes the leases.
 
 The planner writes to the state as it goes, so it keeps no account of what a plan has taken so far. If a step finds an

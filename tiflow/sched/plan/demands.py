@@ -10,12 +10,14 @@ from tiflow.sched.actions.lookup import options_of, template_of
 from tiflow.sched.plan.cost_claims import CostClaims
 from tiflow.sched.plan.limit_reservations import LimitReservations
 from tiflow.sched.plan.reservations import Reservations
+from tiflow.sched.plan.shared_users import Exposure
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.index import Bucket
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.queues import SchedulingClass
 from tiflow.sched.state.state import State
+from tiflow.security.principal import lesser_author
 from tiflow.spec.model import Millis
 
 ROUNDS_MIN = 4  #: see `Conditions.is_entry_late`
@@ -49,6 +51,7 @@ class Conditions(Struct, frozen=True):
     checks_deploy: Callable[[Call], bool] = lambda call: False
     #: By executor, the deployed versions that it cannot load, each with its error. Executors without any are missing.
     load_failures: Mapping[str, Mapping[tuple[str, str], str]] = {}
+    exposures: Mapping[str, Exposure] = {}  #: by uid, the executors without a task user
     #: Returns the app and the version whose environment a call needs. The version is "" for the check of a deploy.
     release_of: Callable[[Call], tuple[str, str] | None] = lambda call: None
     warmth: dict[Bucket, Warmth] = {}  #: only the planner changes it
@@ -77,6 +80,10 @@ class Demand(Struct, frozen=True):
         if self.options.gang and self.call.kind is Kind.ITEMS:
             return self.call.count
         return 1
+
+    @property
+    def author(self) -> str:
+        return lesser_author(self.call.recorded_author, self.template.author)
 
     @property
     def buckets(self) -> tuple[Bucket, ...]:

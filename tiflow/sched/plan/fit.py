@@ -8,7 +8,7 @@ from collections.abc import Container, Mapping
 
 from tiflow.sched.actions.busy import held_workflows
 from tiflow.sched.actions.quotas import has_room_to_run
-from tiflow.sched.plan import dedicated_executors, gpus, limit_admission
+from tiflow.sched.plan import dedicated_executors, gpus, limit_admission, shared_users
 from tiflow.sched.plan.demands import Conditions, Demand
 from tiflow.sched.plan.obstacles import UNLIMITED, Obstacle, Reason
 from tiflow.sched.state.calls import Call, Kind
@@ -89,16 +89,20 @@ def mismatch(state: State, conditions: Conditions, executor: Executor, demand: D
         release, errors = conditions.release_of(demand.call), conditions.load_failures[executor.uid]
         if release is not None and release in errors:
             return Obstacle(Reason.NOT_LOADED, (*release, executor.name, errors[release]))
-    options = demand.options
-    if not options.selectors and not options.resources and executor.dedication is None:
-        return None
-    return unsuitable(executor, demand.sched_class.project, options)
+    options, project, exposure = demand.options, demand.sched_class.project, conditions.exposures.get(executor.uid)
+    obstacle = None
+    if options.selectors or options.resources or executor.dedication is not None:
+        obstacle = unsuitable(executor, project, options)
+    if obstacle is None and exposure is not None:
+        return shared_users.obstacle(executor, exposure, project, demand.author)
+    return obstacle
 
 
 def unsuitable(machine: Executor | ExecutorGroup, project: str, options: CallOptions) -> Obstacle | None:
     """Return why a machine cannot run a call. The machine need not exist yet, so autoscaling can ask too.
 
-    Everything that makes an executor act for a project must ask this function first, even if it needs no lease.
+    Everything that makes an executor act for a project must ask this function and `shared_users.obstacle` first,
+    even if it needs no lease.
     """
     for selector in options.selectors:
         if not selects(selector, machine.labels.get(selector.key)):

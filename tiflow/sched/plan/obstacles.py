@@ -36,6 +36,8 @@ class Reason(Enum):
     CAPACITY = auto()  #: the name of the resource
     DEDICATED_PROJECTS = auto()  #: the executor is dedicated to other projects
     DEDICATED_LABEL = auto()  #: the label that the call would have to select, as NAME=VALUE
+    SHARED_USER = auto()  #: the executor has no task user, so it serves only the project `default`
+    READS_CREDENTIALS = auto()  #: its tasks can read a master's credentials, so it runs only administrators' code
 
     # This reason holds until the next heartbeat, and only for calls with `at_most_once`.
     MISSED_HEARTBEAT = auto()

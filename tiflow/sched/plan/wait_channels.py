@@ -68,6 +68,8 @@ def channel_of(state: State, conditions: Conditions, demand: Demand, obstacle: O
     shape: Hashable = (options.selectors, demand.slots, options.max_per_executor)
     if conditions.load_failures:
         shape = shape, conditions.release_of(demand.call)
+    if conditions.exposures:
+        shape = shape, sched_class.project, demand.author
     if not fit.could_ever_fit(state, conditions, demand):
         return Awaited.EXECUTOR, (shape, options.resources)
     # A scheduling class has a line of its own if its room differs from that of similar classes. Only few classes can

@@ -303,7 +303,7 @@ class Index:
             if is_special or call.phase is not queued or astuple(call)[_LATER_FIELDS] != _LATER_DEFAULTS:
                 yield call
                 continue
-            key = (request.function, request.project, request.overrides, call.priority, request.origins)
+            key = request.function, request.project, request.overrides, call.priority, request.origins, request.author
             group = groups.get(key)
             if group is None:
                 groups[key] = _AlikeJobs(call)

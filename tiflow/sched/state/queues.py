@@ -11,6 +11,8 @@ from tiflow.sched.state.calls import Call, Hold, Kind
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.options import placement_of
 from tiflow.sched.state.sorted_set import SortedSet
+from tiflow.security.principal import ADMIN
+from tiflow.spec.model import DEFAULT_PROJECT
 
 _encode = msgpack.Encoder().encode
 
@@ -33,6 +35,8 @@ class SchedulingClass(Struct, frozen=True, cache_hash=True):
     is_alone: bool = False
     has_limits_already: bool = False  #: whether the calls are workflows that have acquired their limits earlier
     is_held: bool = False  #: whether the calls are new runs that wait for memory; see `actions.busy.held_workflows`
+    #: Whether the calls have an author other than an administrator; None if they may run on any executor.
+    is_limited: bool | None = None
 
 
 class Queue(Struct, gc=False):
@@ -97,6 +101,8 @@ def sched_class_of(call: Call) -> SchedulingClass:
     is_held = call.hold is Hold.HELD
     # The event of a follow-up is in the variables of its process, and each held run needs its own check for room.
     is_alone = call.is_alone or request.cause is not None or is_held
+    author = call.recorded_author if call.author else request.author  # this saves a call on the hot path
+    is_limited = None if not author or (author == ADMIN and request.project == DEFAULT_PROJECT) else author != ADMIN
     return SchedulingClass(
         call.priority,
         request.project,
@@ -108,6 +114,7 @@ def sched_class_of(call: Call) -> SchedulingClass:
         is_alone,
         bool(call.holds),
         is_held,
+        is_limited,
     )
 
 

@@ -46,7 +46,8 @@ def replace_code(
     if spec.needs != step.spec.needs:  # a replay does not compare all arguments, so it may pass other futures
         inputs.unlink(state, call.uid)
         call = jobs.with_inputs(state, call, inputs.link(state, call.uid, request.project, sources))
-        call = replace(call, author=lesser_author(call.author, inputs.author_of(state, sources)))
+        if request.author:
+            call = replace(call, author=lesser_author(call.author, inputs.author_of(state, sources)))
         step = replace(step, spec=replace(step.spec, needs=spec.needs))
     put_step(state, replace(step, size_bytes=sizes.step_bytes(step)))  # its new order releases the call
     calls.wait(state, call)
