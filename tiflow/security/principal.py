@@ -49,6 +49,8 @@ class Principal(Struct, frozen=True, cache_hash=True):
     bound_at_ms: int = 0
     task_author: str = ""  #: for a task, the author of its code; see `may_do_more`
 
+    __added_fields__ = ("joined_with", "bound_at_ms", "task_author")  # see `digests._record_values`
+
     @property
     def rights(self) -> str:
         """What the principal may do, in the form of an author. A task counts as the author of its code."""
