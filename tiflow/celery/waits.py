@@ -73,7 +73,7 @@ class _Slot:
         waiter = services.job_waiter
         if running.is_shared:  # a waiter speaks for only one task
             waiter = JobWaiter(services.masters)
-        self._future = future = waiter.add(UNKNOWN_JOB, lambda _: None)
+        self._future = future = waiter.add(UNKNOWN_JOB, lambda *_: None)
         try:
             yield
         finally:

@@ -14,7 +14,8 @@ from tiflow.client.client import Client
 from tiflow.client.connecting import cluster_choice
 from tiflow.client.connecting.local_cluster import LocalCluster
 from tiflow.client.connection import connections
-from tiflow.client.jobs.job import Job, decode_result
+from tiflow.client.jobs import trust
+from tiflow.client.jobs.job import Job
 from tiflow.client.jobs.results import JobReader
 from tiflow.client.shipping import program  # noqa: F401  it loads the build variables before threads make calls
 from tiflow.client.shipping.refs import Ref
@@ -43,6 +44,7 @@ def connect(
     key_path: str = "",
     local: bool | None = None,
     timeout: float | str | timedelta = TIMEOUT_S,
+    pickles: bool | None = None,
 ) -> Client:
     """Connect to a cluster, and return the client. Tasks and workflows use this cluster from now on.
 
@@ -77,6 +79,7 @@ def connect(
             of 15 seconds outlasts the restart of a single master. After such a failure, requests fail within two
             seconds until a leader answers again. Waits such as `Job.result`, and the requests of tasks, only log a
             warning after this time.
+        pickles: How to load the values of jobs; see `Job.result`. This also applies to ``await job``.
 
     Raises:
         InvalidArgument: An address or the context is invalid, or the certificates do not match.
@@ -84,6 +87,7 @@ def connect(
     """
     refuse_in_workflow()
     check_type("local", local, bool | None)
+    check_type("pickles", pickles, bool | None)
     if substitute is not None:
         return substitute
     credentials = {"token": token, "ca_path": ca_path, "cert_path": cert_path, "key_path": key_path}
@@ -105,7 +109,7 @@ def connect(
             print(
                 f"tiflow: no cluster is configured; started one on this machine, {cluster.address}", file=sys.stderr
             )
-    client = Client(**named, timeout=timeout)
+    client = Client(**named, timeout=timeout, pickles=pickles)
     client._make_current(named, cluster)
     return client
 
@@ -128,7 +132,7 @@ def read_results(jobs: Sequence[tuple[str, int]]) -> list[Any]:
 
 def _result_of(client: Client, job_id: str, uid: int, encoded: bytes | None) -> Any:
     if encoded is not None:
-        return decode_result(encoded)
+        return trust.decode(encoded, None, False)
     job = client.job(job_id, uid=uid)
     return JobReader(client, job.id, uid, rerun_lost=job.info().is_map).result()
 

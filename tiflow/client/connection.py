@@ -56,10 +56,12 @@ class Connection:
         cert_path: str = "",
         key_path: str = "",
         timeout: float | str | timedelta = TIMEOUT_S,
+        pickles: bool | None = None,
         _refused_s: float | None = None,
     ) -> None:
         check_type("address", address, str | Sequence[str] | None)
         check_type("context", context, str | None)
+        check_type("pickles", pickles, bool | None)
         if not isinstance(token, str):  # the message must not show the value
             raise InvalidArgument(f"token: must be a string, got {type(token).__name__}")
         addresses = parse_addresses(address or (), "address")
@@ -73,6 +75,7 @@ class Connection:
         self._paths = certificate_paths(name, chosen)
         self._masters = open_channel(name, chosen, timeout, _refused_s)
         self.services = Services(self._masters, is_on_executor=is_in_task())  # for tiflow itself; not part of its API
+        self.services.pickles = pickles
         identity = (token, cert_path, context) if token or cert_path or context else ()
         self._sharing = Sharing(self.services, identity)
         self._local: LocalCluster | None = None  #: the cluster that stops with this connection

@@ -291,14 +291,14 @@ def _fitting_text(value: object, pickled: Pickled) -> str:
     return beginning and f"{beginning}…"
 
 
-def decode(data: bytes) -> Any:
+def decode(data: bytes, loads: Callable[..., Any] = pickle.loads) -> Any:
     """Return the value of an encoded outcome, or raise its exception. Also raises the errors of unpickling."""
-    return _value_of(_decode_outcome(data))
-
-
-def _value_of(value: Any) -> Any:
+    if loads is pickle.loads:
+        value = _decode_outcome(data)
+    else:
+        value = msgpack.decode(data, ext_hook=partial(_load_extension, loads=loads))
     if type(value) is Raised:
-        raise as_failure(value.load())
+        raise as_failure(value.load(loads))
     return value
 
 
@@ -337,5 +337,5 @@ def unpack(package: Package, fetch: Fetch, loads: Callable[..., Any] = pickle.lo
     package = expand(package, fetch)
     data = content(package, fetch)
     if package.kind == "outcome":
-        return _value_of(msgpack.decode(data, ext_hook=partial(_load_extension, loads=loads)))
+        return decode(data, loads)
     return loads(data, buffers=map(fetch, package.buffers))

@@ -48,7 +48,7 @@ class HasResult(Generic[T_co]):
 class HasFuture(HasResult[T_co]):
     """The base class of jobs, which can be used like futures in waits and as arguments of calls."""
 
-    def _as_future(self) -> "JobFuture":
+    def _as_future(self, pickles: bool | None = None) -> "JobFuture":
         """Return a new future of the result. Canceling that future only ends the wait."""
         raise NotImplementedError
 

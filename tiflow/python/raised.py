@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 from msgspec import Struct, msgpack
 
 from tiflow.base.startup import if_imported
-from tiflow.errors import FailedPrecondition, RemoteError, TaskStopped, redact
+from tiflow.errors import FailedPrecondition, PermissionDenied, RemoteError, TaskStopped, redact
 from tiflow.python import error_hints
 from tiflow.python.encoding import RAISED
 from tiflow.python.snooze import snoozes_in
@@ -107,15 +107,15 @@ class Raised(Struct, array_like=True, frozen=True):
     def encode(self) -> bytes:
         return msgpack.encode(msgpack.Ext(RAISED, msgpack.encode(self)))
 
-    def load(self) -> BaseException:
+    def load(self, loads: Callable[[bytes], Any] = pickle.loads) -> BaseException:
         """Return the exception with its own type or, if that cannot be loaded here, as a RemoteError."""
         chain: list[BaseException] = []
         description = self.description
         with suppress(Exception):  # a missing module, or whatever a constructor raises
             for pickled in self.pickles:
                 try:
-                    loaded = pickle.loads(pickled)
-                except FailedPrecondition as error:  # the code of another Python
+                    loaded = loads(pickled)
+                except (FailedPrecondition, PermissionDenied) as error:  # another Python, or a lesser author
                     description += f" ({error})"
                     break
                 if not isinstance(loaded, BaseException):

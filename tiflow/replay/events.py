@@ -134,7 +134,7 @@ def _load_arguments(event: EncodedEvent, fetch: Fetch) -> dict[str, Any]:
             raise ValueError("they depend on a function that is not available here")
         return from_json(pkgutil.resolve_name(event.fields["target"]), text)
 
-    args, kwargs = load_arguments(arguments, fetch, load_json, is_workflow=event.is_workflow, as_result=False)
+    args, kwargs = load_arguments(arguments, fetch, load_json, is_workflow=event.is_workflow)
     return {"args": args, "kwargs": kwargs}
 
 

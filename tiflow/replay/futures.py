@@ -242,7 +242,7 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
         """Send a signal to the job, as a step; see `tiflow.signal`."""
         self._waiter.send_signal(checked_name(name, value), value, self)
 
-    def _as_future(self) -> Any:
+    def _as_future(self, pickles: bool | None = None) -> Any:
         if self._future is None:
             self._future = StepFuture(self._waiter, self._waiter.begin(AWAIT, self._name, needs=(self.number,)))
             self._waiter.jobs.discard(self)

@@ -74,10 +74,17 @@ def wait(futures: Iterable[W], timeout: Timeout = None, return_when: str = stand
 
 
 @overload
-def gather(futures: Iterable[Waitable[T]], timeout: Timeout = None, *, progress: bool = False) -> list[T]: ...
+def gather(
+    futures: Iterable[Waitable[T]], timeout: Timeout = None, *, progress: bool = False, pickles: bool | None = None
+) -> list[T]: ...
 @overload
 def gather(
-    futures: Iterable[Waitable[T]], timeout: Timeout = None, *, progress: bool = False, return_exceptions: bool
+    futures: Iterable[Waitable[T]],
+    timeout: Timeout = None,
+    *,
+    progress: bool = False,
+    return_exceptions: bool,
+    pickles: bool | None = None,
 ) -> list[T | BaseException]: ...
 def gather(
     futures: Iterable[Waitable[T]],
@@ -85,17 +92,19 @@ def gather(
     *,
     progress: bool = False,
     return_exceptions: bool = False,
+    pickles: bool | None = None,
 ) -> list[Any]:
     """Return the results of futures and jobs, in order.
 
     The first exception is raised, unless `return_exceptions` is true, in which case exceptions are returned in the
-    list. A script raises the exception immediately, whereas a workflow raises it once all steps have ended. The
-    other arguments are the same as for `as_completed`. In a coroutine, use ``await asyncio.gather(*futures)``.
+    list. A script raises the exception immediately, whereas a workflow raises it once all steps have ended. `pickles`
+    applies to the jobs of a client, as in `Job.result`. The other arguments are the same as for `as_completed`. In a
+    coroutine, use ``await asyncio.gather(*futures)``.
     """
     ordered, outcomes = _checked(futures), {}
     in_script = replay_runner() is None
     fails_early = in_script and not return_exceptions
-    with closing(_completed(ordered, timeout, progress=progress, needs_all=True)) as ended:
+    with closing(_completed(ordered, timeout, progress=progress, needs_all=True, pickles=pickles)) as ended:
         for one, future in ended:
             error = CallCanceled("the call was canceled") if in_script and future.cancelled() else future.exception()
             if error is not None and fails_early:
@@ -111,11 +120,16 @@ def gather(
 
 
 def _completed(
-    wanted: list[Any], timeout: Timeout, *, progress: bool = False, needs_all: bool = False
+    wanted: list[Any],
+    timeout: Timeout,
+    *,
+    progress: bool = False,
+    needs_all: bool = False,
+    pickles: bool | None = None,
 ) -> Generator[tuple[Any, standard.Future[Any]], None, None]:
     """Yield each of the futures and jobs with its future, when it is done."""
     timeout_s, replay = seconds_of(timeout), replay_runner()
-    left = {one._as_future() if isinstance(one, HasFuture) else one: one for one in dict.fromkeys(wanted)}
+    left = {one._as_future(pickles) if isinstance(one, HasFuture) else one: one for one in dict.fromkeys(wanted)}
     del wanted
     if replay is not None:
         ended = replay.completed(list(left), timeout_s, needs_all=needs_all)

@@ -75,3 +75,4 @@ class ValuePage(Record, frozen=True):
     uid: int  #: of the job
     values: tuple[StoredValue, ...] = ()
     end: str = ""  #: in the last page of a job that has ended, its state and its error, if any
+    has_lesser_author: bool = False  #: as in `JobUpdate`

@@ -220,9 +220,9 @@ class _Fetcher:
 
 
 class _JobWaiter:
-    def add(self, uid: int, read: Callable[[bytes | None], Any]) -> JobFuture:
+    def add(self, uid: int, read: Callable[[None, bool | None], Any], pickles: bool | None) -> JobFuture:
         future = JobFuture()
-        resolve([future], lambda: read(None))
+        resolve([future], lambda: read(None, pickles))
         future.asked.set()
         return future
 

@@ -375,6 +375,7 @@ class JobUpdate(Struct, frozen=True):
     placed: int = 0  #: no task from this index on has ever been placed; the steps of a workflow do not count
     next_row: int = 0  #: all rows with lower numbers have been sent
     ticket: bytes = b""  #: for the executor of the only row, if the job has ended with a large value; see `GetTicket`
+    has_lesser_author: bool = False  #: whether the watcher may do more than the author of the job
 
 
 class ProjectInfo(Struct, frozen=True):

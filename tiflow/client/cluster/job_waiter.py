@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from tiflow.base.threads import OnDemandThreads, OwnThread, fail, resolve
 from tiflow.python import running
@@ -24,9 +24,13 @@ WAIT_S_MIN, WAIT_S_MAX = 0.02, 0.25
 #: Each of the calls that share a process (`calls_per_worker`) has its own waiter, so these waiters ask less often.
 SHARED_WAIT_S = 0.9
 
+#: returns the value of an ended job, given its encoded result if known, and `pickles` as in `Job.result`
+Read: TypeAlias = Callable[[bytes | None, bool | None], Any]
+
 
 class _Wait(NamedTuple):
-    read: Callable[[bytes | None], Any]  #: returns the value of an ended job, given its encoded result if known
+    read: Read
+    pickles: bool | None
     task: CallingTask | None  #: the waiting task, which frees its slot during the wait
 
 
@@ -41,11 +45,11 @@ class JobWaiter:
         self._added_s = 0.0
         self._thread: threading.Thread | None = None
 
-    def add(self, uid: int, read: Callable[[bytes | None], Any]) -> JobFuture:
+    def add(self, uid: int, read: Read, pickles: bool | None = None) -> JobFuture:
         """Return a future that gets the outcome of `read` when the job has ended. Canceling it ends the wait."""
         future = JobFuture(lambda: self._masters.outage is not None)
         with self._lock:
-            self._waits.setdefault(uid, {})[future] = _Wait(read, own_task())
+            self._waits.setdefault(uid, {})[future] = _Wait(read, pickles, own_task())
             self._added_s = time.monotonic()
             if self._thread is None:
                 self._thread = OwnThread(target=self._run, name="tiflow-jobs", daemon=True)
@@ -60,10 +64,13 @@ class JobWaiter:
                 ended = self._masters.call(request, wait=Wait(is_wanted=self._is_awaited))
                 results = self._results_of(ended)
                 for job in ended:
-                    waits = self._take(job.uid)  # its result is read once, for all of its futures
+                    waits = self._take(job.uid)
                     futures = [future for future in waits if future.set_running_or_notify_cancel()]
-                    read = partial(next(iter(waits.values())).read, results.get(job.uid))
-                    self._readers.run(partial(resolve, futures, read))
+                    for pickles, read in {wait.pickles: wait.read for wait in waits.values()}.items():
+                        alike = [
+                            future for future in futures if waits[future].pickles is pickles
+                        ]  # these share a read
+                        self._readers.run(partial(resolve, alike, partial(read, results.get(job.uid), pickles)))
                     asked += futures  # some may have been added during the request
                 for future in asked:
                     if future.running() or future.done() or not ended:  # a reply may list only some of the ended jobs

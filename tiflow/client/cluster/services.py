@@ -34,11 +34,13 @@ class Services:
         is_of_tasks: Whether a task has opened the client, rather than a script, a module or `setup`.
         has_same_python: Whether executors with this version of Python were seen.
         awaited_streams: How many coroutines await a job with a stream of their own.
+        pickles: The argument of `connect`.
     """
 
     starts: StartStreams | None = None  #: None in eager mode
     is_closed = is_on_executor = is_of_tasks = has_same_python = False
     awaited_streams = 0
+    pickles: bool | None = None
     _role: tuple[object, str] | None = None  #: the newest token, and its role
 
     def __init__(self, masters: MasterChannel, *, is_on_executor: bool) -> None:

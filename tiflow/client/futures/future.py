@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import pickle
 import threading
 import time
 from collections import Counter
@@ -97,7 +98,7 @@ class CallFuture(InputFuture):
             if isinstance(outcome, StoredValue):
                 self.outcome = outcome
             elif isinstance(outcome, TaskOutcome) and outcome.error:
-                error = outcome.load_exception(is_exact=self.queue.is_of_executor)
+                error = outcome.load_exception(self.loads, is_exact=self.queue.is_of_executor)
                 if error is None:
                     error = TaskFailed(
                         outcome.error, self.job.id, outcome.index, self.function_name, outcome.exit_code
@@ -131,8 +132,8 @@ class CallFuture(InputFuture):
 
     def _decode(self, encoded: bytes) -> Any:
         """Return the value. Dependent calls receive the encoded outcome, because the program may mutate the value."""
-        value = calls.decode(encoded)
-        self.outcome = None if type(value) in _IMMUTABLE else encoded
+        value = calls.decode(encoded, self.loads)
+        self.outcome = None if type(value) in _IMMUTABLE or self.loads is not pickle.loads else encoded
         return value
 
     def running(self) -> bool:

@@ -17,6 +17,7 @@ from tiflow.client.futures.future import CallFuture
 from tiflow.client.futures.inputs import PendingCall
 from tiflow.client.futures.parts import Part, Parts
 from tiflow.client.jobs.outcomes import TaskOutcome, outcomes_in
+from tiflow.client.jobs.trust import loads_listed
 from tiflow.errors import CallCanceled, FailedPrecondition
 from tiflow.rpc.api.call_streams import (
     CHANGES_MAX,
@@ -367,6 +368,8 @@ class CallsJob:
                 if row.outcome == "succeeded" and row.attempt <= future.lost_attempt:
                     continue
                 future.is_answered, future.file = True, file
+                if news.has_lesser_author and not future.queue.pickles:
+                    future.loads = loads_listed
                 future.is_canceled_by_leader = row.outcome == "canceled"
                 arrivals.append((future, None if future.is_canceled_by_leader else outcome))
         for position in news.ended:

@@ -37,7 +37,7 @@ class SubmitQueue:
 
     def __init__(self, client: AnyClient, lock: Any, unread: Unread, client_ttl_s: float = CLIENT_TTL_S) -> None:
         self.templates = Templates(client.services.blobs)
-        self.unread = unread
+        self.unread, self.pickles = unread, client.services.pickles
         self.is_of_executor = False  #: whether the futures must behave like the standard library's futures
         self.max_workers: int | None = None  #: for an executor: calls beyond this number are held back, in order
         self.refusal: Exception | None = None  #: the error that new calls raise

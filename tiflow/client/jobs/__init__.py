@@ -4,6 +4,7 @@
     logs, files, published  read its output, its output files and its published values
     signals                 sends signals and requests to a workflow
     step_values             reads the whole results and arguments of its steps
+    trust                   chooses how their pickles are loaded
 
 `job_list` finds jobs by filters.
 """

@@ -7,6 +7,7 @@ from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from msgspec import json
@@ -16,6 +17,7 @@ from tiflow.base import ids
 from tiflow.base.startup import Deferred
 from tiflow.base.threads import WAIT_S_MAX
 from tiflow.client.cluster.services import AnyClient
+from tiflow.client.jobs import trust
 from tiflow.client.jobs.job_list import LIST_MAX, several
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from tiflow.python.future import HasFuture, JobFuture
@@ -56,7 +58,6 @@ if TYPE_CHECKING:
     from tiflow.python.signals import Signal
     from tiflow.rpc import tiflow_pb2 as pb
     from tiflow.rpc.api import executors, repairs
-    from tiflow.spec.published import StoredValue
     from tiflow.views.attempts import JobDetails, JobHistory, TaskStack
     from tiflow.views.steps import JobSteps
 else:  # most commands do not need them, and neither does a process that only starts jobs
@@ -107,7 +108,7 @@ class Job(HasFuture[R_co]):
 
     # ---- waiting
 
-    def result(self, timeout: float | str | timedelta | None = None) -> R_co:
+    def result(self, timeout: float | str | timedelta | None = None, *, pickles: bool | None = None) -> R_co:
         """Wait for the job to end, and return its value. For a map or a job with several tasks, the value is a list.
 
         If any tasks raised an exception, the exception of the first such task is raised.
@@ -115,38 +116,50 @@ class Job(HasFuture[R_co]):
         Args:
             timeout: Time limit, in seconds or as a string such as "30s". With 0, the job must already have ended.
                 Default: unlimited.
+            pickles: Loading a pickle can run code of the job's author. So if you may do more than that author, only
+                standard types such as tuples, dates and decimals are loaded, and other exceptions become a
+                `RemoteError`. With True, load everything. With False, load no pickles, and return the JSON copy of
+                a pickled value. Default: the argument of `tiflow.connect`.
 
         Raises:
             TimeoutError: The job did not end in time, or the masters did not answer in time. The job keeps running.
+            PermissionDenied: The value needs ``pickles=True``.
             TaskFailed: A task crashed, timed out or exited with an error code, or the job missed its deadline.
             Canceled: The job was canceled.
         """
         refuse_wait_in_batch()
         starts, update = self._client.services.starts, None
-        if starts is not None:
+        pickles = self._client.services.pickles if pickles is None else trust.chosen(self._client, pickles)
+        if starts is not None and pickles is not False:
             refuse_in_workflow()
             wait_s = WAIT_S_MAX
             if timeout is not None:  # this wait comes on top of the timeout
                 wait_s = min(wait_s, _seconds(timeout, "timeout") / 20)
             news = starts.result(self.uid, wait_s)
-            if isinstance(news, bytes):
-                return decode_result(news)  # type: ignore[no-any-return]
+            if isinstance(news, bytes):  # the masters send the values of lesser authors only in an update
+                return trust.decode(news, pickles, False)  # type: ignore[no-any-return]
             update = news
         wait = UNLIMITED
         if timeout is not None:  # the result of an ended job is read however short the timeout is
             wait = Wait(time.monotonic() + _seconds(timeout, "timeout"), least_s=TIMEOUT_S)
             if update is None:
                 self.wait(timeout)
-        value: R_co = results.JobReader(self._client, self.id, self.uid, wait=wait, last=update).result()
+        reader = results.JobReader(self._client, self.id, self.uid, pickles=pickles, wait=wait, last=update)
+        value: R_co = reader.result()
         return value
 
     @overload
     def results(
-        self, *, ordered: bool = ..., details: Literal[True], pickles: bool = ..., rerun_lost: bool = ...
+        self, *, ordered: bool = ..., details: Literal[True], pickles: bool | None = ..., rerun_lost: bool = ...
     ) -> "Results[Result]": ...
     @overload
     def results(
-        self, *, ordered: bool = ..., return_exceptions: bool = ..., pickles: bool = ..., rerun_lost: bool = ...
+        self,
+        *,
+        ordered: bool = ...,
+        return_exceptions: bool = ...,
+        pickles: bool | None = ...,
+        rerun_lost: bool = ...,
     ) -> "Results[Any]": ...
     def results(
         self,
@@ -154,7 +167,7 @@ class Job(HasFuture[R_co]):
         ordered: bool = True,
         return_exceptions: bool = False,
         details: bool = False,
-        pickles: bool = True,
+        pickles: bool | None = None,
         rerun_lost: bool = False,
     ) -> "Results[Any]":
         """Yield the value of each task as soon as it is available, with `for` or `async for`.
@@ -166,10 +179,10 @@ class Job(HasFuture[R_co]):
             ordered: Yield the values in task order. With False, yield them in the order in which the tasks finish.
             return_exceptions: Yield the exception of a task instead of raising it.
             details: Yield a `tiflow.types.Result` for each task, with its index, its state, and its value or error.
-            pickles: Load pickled values, which can run arbitrary code. Use False for jobs from untrusted users. Each
-                pickled value is then replaced by its JSON copy, and a value that has no copy is reported as an error.
+            pickles: Same as for `result`. With False, a value that has no JSON copy is reported as an error.
             rerun_lost: Retry the tasks whose results cannot be read. A job that has ended then reruns, and may fail.
         """
+        pickles = trust.chosen(self._client, pickles)
         reader = results.JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
         if details:
             return results.Results(reader.records(ordered=ordered))
@@ -228,15 +241,15 @@ class Job(HasFuture[R_co]):
                 return
             due_s = min(deadline_s, now_s + interval_s)
 
-    def _as_future(self) -> JobFuture:
+    def _as_future(self, pickles: bool | None = None) -> JobFuture:
         """Return a future for `result`. It needs no thread of its own, and canceling it does not cancel the job."""
         refuse_wait_in_batch()
-        return self._client.services.job_waiter.add(self.uid, self._read_result)
+        return self._client.services.job_waiter.add(self.uid, self._read_result, trust.chosen(self._client, pickles))
 
-    def _read_result(self, encoded: bytes | None) -> Any:
-        if encoded is None:
-            return self.result()
-        return decode_result(encoded)
+    def _read_result(self, encoded: bytes | None, pickles: bool | None) -> Any:
+        if encoded is None or pickles is False:
+            return self.result(pickles=pickles)
+        return trust.decode(encoded, pickles, False)  # `GetResults` leaves out the values of lesser authors
 
     def _label(self) -> str:
         return f"job {self.id}"
@@ -260,7 +273,7 @@ class Job(HasFuture[R_co]):
                 future.cancel()
 
         refuse_in_workflow()
-        reader = results.JobReader(self._client, self.id, self.uid)
+        reader = results.JobReader(self._client, self.id, self.uid, pickles=services.pickles)
         services.awaited_streams += 1
         try:
             value = reader.value_of(await finish_in_loop(reader.all_records()))
@@ -270,34 +283,41 @@ class Job(HasFuture[R_co]):
 
     # ---- published values
 
-    def get(self, name: str, timeout: float | str | timedelta | None = None) -> Any:
+    def get(self, name: str, timeout: float | str | timedelta | None = None, *, pickles: bool | None = None) -> Any:
         """Return the newest value that the job has published under this name, and wait if there is none yet.
 
         Args:
             name: The name of the value.
             timeout: Time limit of the wait, in seconds or as a string such as "10s". Default: unlimited.
+            pickles: Same as for `result`.
 
         Raises:
             TimeoutError: The job has not published the name in time.
             FailedPrecondition: The job has ended without publishing the name.
         """
-        return decode_result(finish(self._newest(name, timeout)).data)
+        return finish(self._newest(name, timeout, pickles))
 
-    async def aget(self, name: str, timeout: float | str | timedelta | None = None) -> Any:
+    async def aget(
+        self, name: str, timeout: float | str | timedelta | None = None, *, pickles: bool | None = None
+    ) -> Any:
         """Like `get`, without blocking the event loop."""
-        stored = await finish_in_loop(self._newest(name, timeout))
-        return decode_result(stored.data)
+        return await finish_in_loop(self._newest(name, timeout, pickles))
 
-    def _newest(self, name: str, timeout: float | str | timedelta | None) -> "Waiting[StoredValue]":
+    def _newest(self, name: str, timeout: float | str | timedelta | None, pickles: bool | None) -> Waiting[Any]:
         check_name(name)
-        reader = published.ValueReader(self._client, self.id, self.uid, name)
-        return reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout"))
+        reader = published.ValueReader(self._client, self.id, self.uid, name, trust.chosen(self._client, pickles))
+        stored = yield from reader.newest(math.inf if timeout is None else _seconds(timeout, "timeout"))
+        return reader.decoded(stored)
 
     @overload
-    def follow(self, name: str, *, start: int | None = ..., details: Literal[True]) -> "Results[PublishedValue]": ...
+    def follow(
+        self, name: str, *, start: int | None = ..., details: Literal[True], pickles: bool | None = ...
+    ) -> "Results[PublishedValue]": ...
     @overload
-    def follow(self, name: str, *, start: int | None = ...) -> "Results[Any]": ...
-    def follow(self, name: str, *, start: int | None = None, details: bool = False) -> "Results[Any]":
+    def follow(self, name: str, *, start: int | None = ..., pickles: bool | None = ...) -> "Results[Any]": ...
+    def follow(
+        self, name: str, *, start: int | None = None, details: bool = False, pickles: bool | None = None
+    ) -> "Results[Any]":
         """Yield every value that the job publishes under this name, in order, with `for` or `async for`.
 
         The iterator waits for new values, also across an outage. It ends when the job has ended in any way,
@@ -309,6 +329,7 @@ class Job(HasFuture[R_co]):
                 workflow continues as new, it keeps only the newest 1,000 values of each name, and at most 16 MiB.
             details: Yield a `tiflow.types.PublishedValue` for each value, which has its position, and tells you when
                 a call has begun again after a failure.
+            pickles: Same as for `result`.
 
         Raises:
             FailedPrecondition: The next value is no longer kept.
@@ -316,23 +337,26 @@ class Job(HasFuture[R_co]):
         check_name(name)
         if start is not None and (type(start) is not int or start < 0):
             raise InvalidArgument(f"start = {start!r:.80}: must be a position of 0 or more")
-        reader = published.ValueReader(self._client, self.id, self.uid, name)
+        reader = published.ValueReader(self._client, self.id, self.uid, name, trust.chosen(self._client, pickles))
         return results.Results(reader.values(start, details=details))
 
     # ---- reading
 
-    def arguments(self) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def arguments(self, *, pickles: bool | None = None) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the whole, unmasked input of a call or a workflow as ``(args, kwargs)``.
 
         Like `result`, this loads pickles, so their classes must be importable here. Arguments from the command line
         or the REST API are returned as JSON values, and a job among the arguments is replaced by its id.
+
+        Args:
+            pickles: Same as for `result`. Arguments have no JSON copy, so False loads only standard types.
 
         Raises:
             FailedPrecondition: The job is a map or a follow-up, or it has expired.
             NotFound: A large argument is no longer in the cluster.
             PermissionDenied: The caller is only a viewer.
         """
-        from tiflow.python.pickling.stored_arguments import load_arguments  # slow to import
+        from tiflow.python.pickling.stored_arguments import load_arguments, load_as_result  # slow to import
         from tiflow.spec.deployed.json_arguments import untyped_arguments
 
         stored = self._client.services.masters.call(GetArguments(self.id, self.uid))
@@ -340,17 +364,23 @@ class Job(HasFuture[R_co]):
         def fetch(blob: Blob) -> bytearray:
             return self._client.services.blobs.read(stored.project, blob)
 
-        arguments = decode_arguments(stored.encoded)
-        return load_arguments(arguments, fetch, untyped_arguments, is_workflow=stored.is_workflow, as_result=True)
+        def load(has_lesser_author: bool) -> tuple[tuple[Any, ...], dict[str, Any]]:
+            loads = trust.loads_listed if has_lesser_author else load_as_result
+            arguments = decode_arguments(stored.encoded)
+            return load_arguments(arguments, fetch, untyped_arguments, is_workflow=stored.is_workflow, load=loads)
 
-    def step_result(self, number: int, *, pickles: bool = True, timeout: float | str | timedelta = "2m") -> Any:
+        return finish(trust.load_or_ask(self._client, self.id, self.uid, trust.chosen(self._client, pickles), load))
+
+    def step_result(
+        self, number: int, *, pickles: bool | None = None, timeout: float | str | timedelta = "2m"
+    ) -> Any:
         """Return the whole result of a step of a workflow.
 
         Args:
             number: The number of the step, as in `tiflow.types.StepInfo`.
-            pickles: Load the unmasked value itself, which can run arbitrary code, and needs its classes here. This
-                needs the role caller, or submitter for more than 64 KiB. With False, return what the dashboard shows:
-                JSON values with secrets masked, which an executor may have to convert.
+            pickles: Same as for `result`. Loading the value needs the role caller, or submitter above 64 KiB.
+                With False, return what the dashboard shows: JSON values with secrets masked, which an executor may
+                have to convert.
             timeout: How long to wait for that executor, in seconds or as a string such as "30s".
 
         Raises:
@@ -360,9 +390,13 @@ class Job(HasFuture[R_co]):
             PermissionDenied: The caller's role may not read this value.
             TimeoutError: No executor has converted the value in time.
         """
-        if pickles:
-            return decode_result(step_values.encoded_result(self._client, self.id, self.uid, number))
-        return self._step_value(number, timeout, is_arguments=False)
+        pickles = trust.chosen(self._client, pickles)
+        if pickles is False:
+            return self._step_value(number, timeout, is_arguments=False)
+        return finish(self._loaded(step_values.encoded_result(self._client, self.id, self.uid, number), pickles))
+
+    def _loaded(self, encoded: bytes, pickles: bool | None) -> Waiting[Any]:
+        return trust.load_or_ask(self._client, self.id, self.uid, pickles, partial(trust.decode, encoded, pickles))
 
     def step_arguments(self, number: int, *, timeout: float | str | timedelta = "2m") -> dict[str, Any]:
         """Return the whole arguments of a step by the names of their parameters, as JSON values with secrets masked.
@@ -769,6 +803,7 @@ class Job(HasFuture[R_co]):
         *,
         key: str | None = None,
         timeout: float | str | timedelta | None = None,
+        pickles: bool | None = None,
     ) -> Any:
         """Send a request to a workflow, and return its reply. The workflow receives it from `tiflow.request(name)`.
 
@@ -778,6 +813,7 @@ class Job(HasFuture[R_co]):
             key: An idempotency key. The workflow receives only the first request with this name and key, and each
                 repeat returns the same reply, even after the job has ended.
             timeout: Time limit, in seconds or as a string such as "30s". Default: unlimited.
+            pickles: Same as for `result`.
 
         Raises:
             TimeoutError: No reply came in time. The workflow may still answer; ask again with the same `key`.
@@ -787,7 +823,7 @@ class Job(HasFuture[R_co]):
         """
         if timeout is None:
             check_may_block()
-        return decode_result(finish(self._ask(name, value, key, timeout)))
+        return finish(self._ask(name, value, key, timeout, pickles))
 
     async def aask(
         self,
@@ -796,21 +832,20 @@ class Job(HasFuture[R_co]):
         *,
         key: str | None = None,
         timeout: float | str | timedelta | None = None,
+        pickles: bool | None = None,
     ) -> Any:
         """Like `ask`, without blocking the event loop. Canceling the coroutine does not withdraw the request."""
-        return decode_result(await finish_in_loop(self._ask(name, value, key, timeout)))
+        return await finish_in_loop(self._ask(name, value, key, timeout, pickles))
 
-    def _ask(self, name: "str | Signal[Any]", value: object, key: str | None, timeout: Any) -> Waiting[bytes]:
+    def _ask(
+        self, name: "str | Signal[Any]", value: object, key: str | None, timeout: Any, pickles: bool | None
+    ) -> Waiting[Any]:
         refuse_in_workflow()
         refuse_wait_in_batch()
         timeout_s = math.inf if timeout is None else _seconds(timeout, "timeout")
-        return signals.Message(self._client, self.id, self.uid, name, value, key, timeout_s).ask()
-
-
-def decode_result(encoded: bytes) -> Any:
-    from tiflow.python.calls import decode  # most commands do not need it, and `Deferred` costs a call
-
-    return decode(encoded) if encoded else None
+        pickles = trust.chosen(self._client, pickles)
+        reply = yield from signals.Message(self._client, self.id, self.uid, name, value, key, timeout_s).ask()
+        return (yield from self._loaded(reply, pickles))
 
 
 def _seconds(value: Any, key: str) -> float:

@@ -4,6 +4,7 @@ The end of each task is a row in the log. It contains a small result, or the loc
 the executor that ran the task. If that executor is gone, the task runs again, and a later row has its outcome.
 """
 
+import pickle
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -31,7 +32,9 @@ class TaskOutcome(Struct, frozen=True, gc=False):
     data: bytes | StoredResult | None
     exit_code: int = 0
 
-    def load_exception(self, *, is_exact: bool = False) -> BaseException | None:
+    def load_exception(
+        self, loads: Callable[[bytes], Any] = pickle.loads, *, is_exact: bool = False
+    ) -> BaseException | None:
         """Return what the task has raised, if anything. Without valid data, only its description is known.
 
         Args:
@@ -43,7 +46,7 @@ class TaskOutcome(Struct, frozen=True, gc=False):
             from tiflow.python.raised import Raised, as_failure  # readers of JSON never need it
 
             with suppress(ValueError):
-                error = Raised.decode(self.data).load()
+                error = Raised.decode(self.data).load(loads)
                 return error if is_exact else as_failure(error)
         return RemoteError(self.error)
 

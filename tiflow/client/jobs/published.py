@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tiflow.client.cluster.services import AnyClient
+from tiflow.client.jobs import trust
 from tiflow.errors import Unavailable
 from tiflow.python.future import timed_out
 from tiflow.python.runner import refuse_in_workflow
@@ -38,8 +39,9 @@ class PublishedValue:
 class ValueReader:
     """One pass over the values of a name. After a broken connection, it continues where it has stopped."""
 
-    def __init__(self, client: AnyClient, id: str, uid: int, name: str) -> None:
+    def __init__(self, client: AnyClient, id: str, uid: int, name: str, pickles: bool | None = None) -> None:
         refuse_in_workflow()
+        self._pickles, self._has_lesser_author = pickles, False
         self._masters, self._id, self._uid, self._name = client.services.masters, id, uid, name
 
     def pages(self, start: int | None, timeout_s: float = math.inf, *, with_calls: bool = False) -> Items[ValuePage]:
@@ -60,13 +62,14 @@ class ValueReader:
             for page in pages:
                 if not isinstance(page, Pending) and page.values:
                     start = page.values[-1].position + 1
+                    self._has_lesser_author = page.has_lesser_author
                 yield page
 
     def values(self, start: int | None, *, details: bool) -> Items[Any]:
         with closing(self.pages(start)) as pages:
             while (page := (yield from take(pages))) is not None:
                 for stored in page.values:
-                    value = _decoded(stored)
+                    value = self.decoded(stored)
                     if details:
                         value = PublishedValue(
                             value, stored.position, stored.task, stored.attempt, stored.at_ms, stored.restarts
@@ -89,8 +92,6 @@ class ValueReader:
             awaited += f": {error}"
         raise timed_out(timeout_s, [awaited])
 
-
-def _decoded(stored: StoredValue) -> Any:
-    from tiflow.python.calls import decode  # commands do not load pickles
-
-    return decode(stored.data)
+    def decoded(self, stored: StoredValue) -> Any:
+        """Load a value of the newest page."""
+        return trust.decode(stored.data, self._pickles, self._has_lesser_author)

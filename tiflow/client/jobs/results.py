@@ -1,9 +1,10 @@
 """The results of a job, as `Job.result` and `Job.results` return them: one for each task, read on demand."""
 
 import logging
+import pickle
 import time
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from tiflow.base.startup import Deferred
 from tiflow.base.threads import WAIT_S_MAX, OnDemandThreads, resolve
 from tiflow.client.cluster.large_results import StoredResult
 from tiflow.client.cluster.services import AnyClient
+from tiflow.client.jobs import trust
 from tiflow.client.jobs.job_list import LIST_MAX
 from tiflow.client.jobs.outcomes import FETCH_THREADS, OutcomeReader, TaskOutcome
 from tiflow.errors import CallCanceled, NotFound, TaskFailed, Unavailable
@@ -116,16 +118,17 @@ class JobReader:
         id: str,
         uid: int,
         *,
-        pickles: bool = True,
+        pickles: bool | None = None,
         rerun_lost: bool = False,
         wait: Wait = UNLIMITED,
         last: JobUpdate | None = None,
     ):
         self._masters, self._id, self._uid = client.services.masters, id, uid
         fetcher = client.services.new_fetcher(id, uid, rerun_lost=rerun_lost, wait=wait)
-        self._reader = OutcomeReader(fetcher, pickles=pickles)
+        self._reader = OutcomeReader(fetcher, pickles=pickles is not False)
         self._wait = wait
-        self._decode = calls.decode if pickles else decode_plain
+        self._pickles = pickles
+        self._loads: Callable[..., Any] = pickle.loads
         self._job = JobInfo()  #: as of the latest update
         self._updates: Items[JobUpdate] | None = None
         if last is not None:
@@ -295,9 +298,13 @@ class JobReader:
     def _result_of(self, outcome: TaskOutcome) -> Result:
         index, attempt = outcome.index, outcome.attempt
         if outcome.error:
-            return Result(index, None, outcome.error, attempt, "failed", outcome.load_exception(), outcome.exit_code)
+            raised = outcome.load_exception(self._loads)
+            return Result(index, None, outcome.error, attempt, "failed", raised, outcome.exit_code)
+        data: Any = outcome.data  # it was fetched
         try:
-            value = self._decode(outcome.data) if outcome.data else None  # type: ignore[arg-type]  # it was fetched
+            value = None
+            if data:
+                value = decode_plain(data) if self._pickles is False else calls.decode(data, self._loads)
         except NoJson as error:
             reason = f"the task succeeded, but its result has no JSON copy: {error}; use Job.results in Python"
             return Result(index, None, reason, attempt, "succeeded")
@@ -357,6 +364,8 @@ class JobReader:
             if warning not in self._job.warnings:
                 logging.getLogger(__name__).warning("warning: job %s: %s", self._id, warning)
         self._job = update.job
+        if update.has_lesser_author and not self._pickles:
+            self._loads = trust.loads_listed
         self._done.extend(bytes(max(0, update.job.total - len(self._done))))
         for outcome in self._reader.read(update):
             if not self._done[outcome.index]:  # otherwise another client had the task run again

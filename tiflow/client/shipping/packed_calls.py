@@ -6,7 +6,7 @@
 
 import pickle
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -54,6 +54,7 @@ class InputFuture(future.Future[Any]):
 
     is_input = False  #: whether a call waits for it
     outcome: bytes | StoredValue | None = None  #: what the call returned; not kept if the value is immutable
+    loads: Callable[..., Any] = pickle.loads  #: any other function means that no call may receive `outcome` unchecked
 
     def fetch_deferred(self) -> None:
         """Fetch the result if it was left in the cluster, so that `outcome` is no longer a `StoredValue`."""
@@ -122,7 +123,7 @@ class Packed:
         error = Future.exception(source)
         if error is not None:
             raise error
-        outcome = source.outcome if isinstance(source, InputFuture) else None
+        outcome = source.outcome if isinstance(source, InputFuture) and source.loads is pickle.loads else None
         if isinstance(outcome, StoredValue):
             if self.upload.has_same_place(outcome.upload):
                 return outcome

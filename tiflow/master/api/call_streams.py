@@ -15,6 +15,7 @@ from tiflow.master.api.jobs import JobService
 from tiflow.master.api.starts import start_jobs
 from tiflow.master.api.watch import Watch
 from tiflow.master.auth.audit import ANY
+from tiflow.master.auth.redaction import has_lesser_author
 from tiflow.master.context import Context
 from tiflow.master.executors.session import Session
 from tiflow.master.leader.clients import actions
@@ -149,18 +150,23 @@ class StartStream(CallStream):
     def _on_end(self, job: Call) -> None:
         context, caller = self._context, self._caller
         assert caller is not None
-        value = plain_result(self._machine.state, job)
-        update = self._update_for_large_value(job, caller) if value is None else None
+        value, update = plain_result(self._machine.state, job), None
+        reader = caller.principal
+        is_own = not job.author and job.request.author == (reader.task_author or reader.role)  # this saves calls
+        if value is None and job.outcome is not None and job.outcome.blobs:
+            update = self._update_for(job, caller)
+        elif value is not None and not is_own and has_lesser_author(self._machine.state, job, reader):
+            value, update = None, self._update_for(job, caller)  # a bare value could not say so
         self._awaited, self._end = 0, StartNews(value=value, update=update)
         self.wakeup.set()
         if value is not None or update is not None:
             subject = job.request.id, job.request.project
             context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", *subject, counted_as=ANY)
 
-    def _update_for_large_value(self, job: Call, caller: Caller) -> JobUpdate | None:
-        """Return the update that tells a client where to fetch a job's large result, or None if there is none."""
+    def _update_for(self, job: Call, caller: Caller) -> JobUpdate | None:
+        """Return the update that has a job's result or its location, or None if the client must ask for it."""
         state = self._machine.state
-        if job.outcome is None or not job.outcome.blobs or job.uid not in state.calls:
+        if job.uid not in state.calls:
             return None
         watch = Watch(self._context, WatchJob(job.request.id, job.uid, only_results=True), caller)
         try:

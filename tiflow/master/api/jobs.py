@@ -22,7 +22,7 @@ from tiflow.master.api.lost_results import is_replaced, is_rerunnable, rerun
 from tiflow.master.api.watch import Watch, quiet_s
 from tiflow.master.archive.archive import has_expired
 from tiflow.master.auth.audit import ANY
-from tiflow.master.auth.redaction import check_may_search, shown_job, shown_spec
+from tiflow.master.auth.redaction import check_may_search, has_lesser_author, shown_job, shown_spec
 from tiflow.master.blobs.result_copies import LACKS_COPIES
 from tiflow.master.context import Context, check_job_id, job_not_found
 from tiflow.master.executors.session import preparations
@@ -312,7 +312,7 @@ class JobService:
             if job is None or not job.request.id or not caller.principal.sees(job.request.project):
                 continue
             value = plain_result(state, job)
-            if value is not None:
+            if value is not None and not has_lesser_author(state, job, caller.principal):
                 results[uid] = value
                 subject = job.request.id, job.request.project
                 self._context.audit.record(caller.principal, caller.peer, "WatchJob", "OK", *subject, counted_as=ANY)

@@ -4,10 +4,13 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
+from msgspec.structs import replace
+
 from tiflow.daemon.pacing import next_slice
 from tiflow.errors import NotLeader, PermissionDenied, Unavailable
 from tiflow.master.api.watch import quiet_s
 from tiflow.master.archive.archive import has_expired
+from tiflow.master.auth.redaction import has_lesser_author
 from tiflow.master.context import Context
 from tiflow.master.translation import published
 from tiflow.master.views.published import has_value, page_of
@@ -33,7 +36,7 @@ class ValueService:
             raise PermissionDenied("reading checkpoints needs the role caller; use a token with that role")
         has_sent_values = False
         try:
-            async with aclosing(self._pages(request)) as pages:
+            async with aclosing(self._pages(request, caller)) as pages:
                 async for page in pages:
                     has_sent_values |= bool(page.values)
                     yield page
@@ -43,7 +46,7 @@ class ValueService:
             # After NotLeader, this master would forward the request, and the new leader would repeat the values.
             raise Unavailable("the leader has changed; continue after the last value") from None
 
-    async def _pages(self, request: WatchValues) -> AsyncGenerator[ValuePage, None]:
+    async def _pages(self, request: WatchValues, caller: Caller) -> AsyncGenerator[ValuePage, None]:
         context, loop = self._context, asyncio.get_running_loop()
         until_s, start = loop.time() + request.wait_ms / 1_000, request.start
         state, job = await context.find(await context.read(), request.id, request.uid)
@@ -59,7 +62,7 @@ class ValueService:
             if state.is_expired:  # this may also happen while a slow reader is behind
                 raise has_expired(request.id, "its published values cannot be read")
             page = page_of(state, job, request.name, start, request.with_calls)
-            yield page
+            yield replace(page, has_lesser_author=has_lesser_author(state, job, caller.principal))
             if page.values and start != NEWEST:
                 start = page.values[-1].position + 1
                 await next_slice()

@@ -9,7 +9,7 @@ from tiflow.daemon.eventloop import TIMER_STEP_S
 from tiflow.daemon.pacing import next_slice
 from tiflow.master.api.access.tickets import TicketService
 from tiflow.master.archive.archive import has_expired
-from tiflow.master.auth.redaction import shown_update
+from tiflow.master.auth.redaction import has_lesser_author, shown_update
 from tiflow.master.context import Context
 from tiflow.master.views.jobs import job_info, placed_count
 from tiflow.master.views.results import next_row, rows_from
@@ -98,7 +98,8 @@ class Watch:
         ticket = b""
         if self._request.only_results and len(rows) == 1 and job.outcome is not None and job.outcome.blobs:
             ticket = TicketService(self._context).for_job(rows[0].executor, job.uid, self._caller)
-        update = JobUpdate(info, rows, placed_count(state, job), self._row, ticket)
+        is_lesser = has_lesser_author(state, job, self._caller.principal)
+        update = JobUpdate(info, rows, placed_count(state, job), self._row, ticket, is_lesser)
         return shown_update(update, self._caller.principal)
 
     async def _wait(self, loop: asyncio.AbstractEventLoop) -> None:

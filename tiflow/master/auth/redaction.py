@@ -11,7 +11,10 @@ from msgspec.structs import replace
 
 from tiflow.errors import MASK, PermissionDenied, redact
 from tiflow.python import previews
-from tiflow.security.principal import CALLER, SUBMITTER, Principal
+from tiflow.sched.actions.authors import author_of_values
+from tiflow.sched.state.calls import Call
+from tiflow.sched.state.state import State
+from tiflow.security.principal import CALLER, SUBMITTER, Principal, may_do_more
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import NO_APP, Blob, Command, JobSpec, Python, TaskSpec, Work
 from tiflow.spec.steps import CONTINUE, SIGNAL, RecordedStep, StepPage
@@ -75,6 +78,11 @@ def shown_tasks(tasks: list[TaskInfo], principal: Principal) -> list[TaskInfo]:
     if principal.has_role(CALLER):
         return tasks
     return [replace(task, item="") for task in tasks]
+
+
+def has_lesser_author(state: State, job: Call, principal: Principal) -> bool:
+    """Whether the values of a job must run no code in this reader. See decisions/pickles.md."""
+    return may_do_more(principal.rights, author_of_values(state, job))
 
 
 def shown_update(update: JobUpdate, principal: Principal) -> JobUpdate:

@@ -87,6 +87,7 @@ class CallsOfJob(Struct, frozen=True, array_like=True):
     executors: tuple[str, ...] = ()  #: the addresses of the executors of new leases
     state: str = ""  #: set in the last news of a job, after its end
     error: str = ""
+    has_lesser_author: bool = False  #: whether a call has received code of somebody who may do less than the client
 
 
 class CallsNews(Struct, frozen=True, array_like=True):

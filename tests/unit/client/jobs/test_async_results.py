@@ -113,7 +113,7 @@ def test_threads_and_loops_take_turns_with_an_iterator(job: Job[Any], master: An
 async def test_large_results_are_fetched_and_loaded_outside_the_loop(
     client: Client, master: Any, executor: Any, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("tiflow.client.jobs.results.calls.decode", lambda _: threading.current_thread())
+    monkeypatch.setattr("tiflow.client.jobs.results.calls.decode", lambda *_: threading.current_thread())
     master.add_job("a", 3)
     kept = [executor.keep(index, encode("large")) for index in range(3)]
     master.add_row("a", 0, 3, encode(kept), executor="u", address=executor.address)

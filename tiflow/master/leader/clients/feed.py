@@ -16,6 +16,7 @@ from tiflow.sched.actions import calls, inputs
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code, Kind, Outcome
 from tiflow.sched.state.parts import ResultRange
 from tiflow.sched.state.state import State
+from tiflow.security.principal import may_do_more
 from tiflow.spec.model import RESULT_INLINE_BYTES_MAX
 from tiflow.views.records import EndedTasks
 
@@ -154,6 +155,8 @@ class FollowedJob:
 
         addresses = map(_address_of, filter(None, map(state.executors.get, self._executors)))
         news = CallsOfJob(self.uid, tuple(rows), tuple(ended), tuple(self._started), tuple(addresses))
+        if job.author and may_do_more(job.request.author, job.author):
+            news = replace(news, has_lesser_author=True)
         self._started, self._executors = [], {}
         self.is_behind = bool(self._changed) or self._catch_up_at is not None
         if job.outcome is None or self.is_behind:

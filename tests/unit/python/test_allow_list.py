@@ -1,0 +1,83 @@
+"""The allow-list loads the standard value types, and no pickle gets further through it."""
+
+import datetime as dt
+import pickle
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from contextlib import suppress
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path, PurePosixPath
+from uuid import uuid4
+from zoneinfo import ZoneInfo
+
+import pytest
+from msgspec import msgpack
+
+from tiflow.errors import NotFound, PermissionDenied, RemoteError, TaskFailed
+from tiflow.python import allow_list, calls
+from tiflow.python.encoding import PICKLED, Pickled
+from tiflow.python.raised import Raised, remote_traceback
+
+VALUES = [
+    (1, 2**70, 1j, bytearray(b"a"), {1: {2}}, frozenset("a")),
+    [dt.date(2030, 1, 2), dt.time(3), dt.timedelta(4), dt.datetime(2030, 1, 2, tzinfo=dt.UTC)],
+    dt.datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")),
+    [Decimal("1.10"), Fraction(1, 3), uuid4(), Path("a/b"), PurePosixPath("/c")],
+    [OrderedDict(a=1), defaultdict(list, a=[1]), deque([1], 3), Counter("aab")],
+]
+
+
+def load(data: bytes) -> object:
+    return calls.decode(data, allow_list.loads)
+
+
+@pytest.mark.parametrize("value", VALUES)
+def test_standard_values_arrive_unchanged(value: object):
+    assert repr(load(calls.encode(value))) == repr(value)
+
+
+@pytest.mark.parametrize(
+    "error", [KeyError("a"), FileNotFoundError(2, "a", "b"), NotFound("a"), TaskFailed("a", "b")]
+)
+def test_standard_exceptions_keep_their_type(error: Exception):
+    with pytest.raises(type(error)) as caught:
+        load(Raised.capture(error).encode())
+    assert str(caught.value) == str(error)
+
+
+def test_another_exception_keeps_its_text_and_names_the_remedy():
+    with pytest.raises(RemoteError, match=r"PicklingError: sold out.*PicklingError.*pickles=True") as caught:
+        load(Raised.capture(pickle.PicklingError("sold out")).encode())
+    assert "sold out" in remote_traceback(caught.value)
+
+
+@pytest.mark.parametrize(
+    "pickled",
+    [
+        b"cos\ngetpid\n)R.",
+        b"(ios\ngetpid\n.",
+        b"cthis\ns\n.",
+        b"cpickle\nloads\n.",
+        b"cuuid\nUUID.__init__\n.",
+        b"cbuiltins\ngetattr\n(cuuid\nUUID\nV__init__\ntR.",
+        b"cbuiltins\ngetattr\n(czoneinfo\nZoneInfo\nV__globals__\ntR.",
+        b"ctiflow.python.pickling.singletons\n_import\n(Vthis\nVs\ntR.",
+        b"ctiflow.python.pickling.reducers\n_exception\n(cbuiltins\nlist\n)tR.",
+        b"cfractions\nFraction\n.",
+    ],
+)
+def test_other_names_are_refused_without_an_import(pickled: bytes):
+    value = msgpack.Ext(PICKLED, msgpack.encode(Pickled(b"", pickled)))
+    for data in (value, [value]):
+        with pytest.raises(PermissionDenied, match="pickles=True"):
+            load(msgpack.encode(data))
+    assert "this" not in sys.modules
+
+
+def test_no_pickle_changes_a_listed_class():
+    for (module, name), target in (allow_list._CLASSES | allow_list._CALLS).items():
+        for state in ({"changed": 1}, (None, {"changed": 1})):
+            with suppress(Exception):
+                allow_list.loads(f"c{module}\n{name}\n".encode() + pickle.dumps(state, 0)[:-1] + b"b.")
+            assert not hasattr(target, "changed"), name

@@ -1,0 +1,99 @@
+"""Loads the standard value types from a pickle whose author must not run code here. See decisions/pickles.md.
+
+A pickle can call each object that it names, with any arguments. So an object belongs here only if it just builds a
+value. A pickle can also assign attributes (BUILD), which would change a class for the whole process. So a class is
+handed out only if it is immutable, or has `__setstate__`, which BUILD then calls without success.
+"""
+
+import builtins
+import io
+import pickle
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from fractions import Fraction
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import Any
+from uuid import UUID
+from weakref import WeakKeyDictionary
+from zoneinfo import ZoneInfo
+
+from tiflow import errors
+from tiflow.python.pickling import reducers
+
+_CONTAINERS = (list, dict, set, OrderedDict, defaultdict, deque)
+_VALUES = (*_CONTAINERS, int, float, complex, date, datetime, time, timedelta, timezone, Decimal, UUID)
+_CLASSES = {
+    (kind.__module__, kind.__name__): kind
+    for kind in (*vars(builtins).values(), *vars(errors).values(), *_VALUES)
+    if isinstance(kind, type) and (issubclass(kind, Exception) or kind in _VALUES)
+}
+
+
+def _refusal(name: str) -> errors.PermissionDenied:
+    return errors.PermissionDenied(
+        f"loading {errors.escape(name):.200} could run code of the job's author, who has fewer rights than you; pass "
+        "pickles=True to this method or to tiflow.connect if you trust the author, or pickles=False for a JSON copy"
+    )
+
+
+def _exception(kind: Any, args: tuple[Any, ...]) -> Any:
+    if not (isinstance(kind, type) and issubclass(kind, Exception)):
+        raise _refusal("this exception")
+    return reducers._exception(kind, args)
+
+
+#: what a pickle may call, but never receives itself
+_CALLS: dict[tuple[str, str], Callable[..., Any]] = {
+    ("collections", "Counter"): Counter,
+    ("fractions", "Fraction"): Fraction,
+    ("pathlib", "Path"): Path,
+    ("pathlib", "PurePosixPath"): PurePosixPath,
+    ("zoneinfo", "ZoneInfo"): lambda key, _is_cached=True: ZoneInfo(key),
+    (reducers.__name__, "_exception"): _exception,
+}
+
+
+class _Unpickler(pickle.Unpickler):
+    wrappers: WeakKeyDictionary[Any, str]  #: with the name of what each one calls
+
+    def find_class(self, module: str, name: str) -> Any:
+        return _find(self.wrappers, module, name)
+
+
+def loads(data: bytes, buffers: Iterable[Any] = (), skipped: int = 0) -> Any:
+    """Load the pickle that follows `skipped` others. Raises PermissionDenied instead of importing any other name."""
+    unpickler = _Unpickler(io.BytesIO(data), buffers=buffers)
+    wrappers = unpickler.wrappers = WeakKeyDictionary()
+    for _ in range(skipped + 1):
+        value = unpickler.load()
+    del unpickler
+    for name in wrappers.values():  # the value contains the class itself, and a wrapper would be the wrong value
+        raise _refusal(name)
+    return value
+
+
+def _find(wrappers: WeakKeyDictionary[Any, str], module: str, name: str) -> Any:
+    key, full_name = (module, name), f"{module}.{name}"
+    if key in _CLASSES:
+        return _CLASSES[key]
+
+    def zone_method(owner: Any, attribute: str) -> Any:
+        if not callable(owner) or (wrappers.get(owner), attribute) != ("zoneinfo.ZoneInfo", "_unpickle"):
+            raise _refusal(full_name)
+        return owner
+
+    calls = _CALLS | {
+        ("builtins", "getattr"): zone_method,
+        ("tiflow.python.pickling.singletons", "_import"): partial(_find, wrappers),  # for paths in Python 3.13
+    }
+    if key not in calls:
+        raise _refusal(full_name)
+
+    def wrapper(*args: Any) -> Any:  # a new object, so that BUILD changes nothing that is shared
+        return calls[key](*args)
+
+    wrappers[wrapper] = full_name
+    return wrapper
