@@ -16,10 +16,11 @@ from msgspec import msgpack
 
 import tiflow
 from tests.support.apps import write_app
-from tests.support.calls import start_command
+from tests.support.calls import start, start_command
 from tests.support.cluster import Cluster, eventually
 from tests.system.security.rights import Callers, is_refused
 from tiflow.errors import FailedPrecondition, NotFound, PermissionDenied, Unauthenticated
+from tiflow.python.calls import encode
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import blobs, executors
 from tiflow.rpc.api.access import GetCaller, IssueCertificate
@@ -248,6 +249,27 @@ def test_no_message_reaches_another_project(world: World):
     )
     for one in (waiting, own, child):
         one.cancel()
+
+
+def test_a_forged_result_runs_no_code_in_an_administrator(world: World, tmp_path: Path):
+    class Forged:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "marker"),)
+
+    key = world.callers.certificate(Principal(EXECUTOR, "forger", projects=("blog",)))
+    session = world.open(key, uid="forger", labels={"forger": "yes"}, dedicated_label="forger")
+    job = start(world.admin, abs, 1, project="blog", selectors=["forger=yes"])
+    (task,) = eventually(lambda: [task for one in session.inbox for task in one.assignments.assignments], WAIT_S)
+    results = msgpack.encode([encode(Forged())])
+    session.send(
+        events=pb.Events(
+            seq=1, events=[pb.TaskEvent(fence=task.fence, stop=1, cause=Cause.SUCCEEDED, results=results)]
+        )
+    )
+
+    with pytest.raises(tiflow.TiflowError, match="pickles=True"):
+        job.result(WAIT_S)
+    assert not (tmp_path / "marker").exists()
 
 
 # ---- where a binding comes from, and how it ends

@@ -18,11 +18,13 @@ from tiflow.master.executors.term import Term
 from tiflow.master.translation import payloads, releases
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api.executors import GetTrial
+from tiflow.sched.actions.authors import author_on
 from tiflow.sched.actions.lookup import project_uid
 from tiflow.sched.plan import shared_users
 from tiflow.sched.plan.fit import unsuitable
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Release
+from tiflow.security.principal import lesser_author
 from tiflow.security.task_tokens_and_tickets import TRIAL_FENCE_MIN
 from tiflow.spec.deployed.apps import TRY_VERSION
 from tiflow.spec.model import Python
@@ -97,6 +99,8 @@ class Trials:
         fence = TRIAL_FENCE_MIN + secrets.randbelow(TRIAL_FENCE_MIN)
         if len(self.holders) >= TOKENS_MAX:
             del self.holders[next(iter(self.holders))]
-        self.holders[fence] = session.executor_uid, release.app, release.author
+        state = self._term.state
+        author = lesser_author(release.author, author_on(state, state.executors[session.executor_uid]))
+        self.holders[fence] = session.executor_uid, release.app, author
         asyncio.get_running_loop().call_later(TOKEN_S, self.holders.pop, fence, None)
         return fence

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from tiflow.sched.actions.lookup import template_of
 from tiflow.sched.state.calls import Call
+from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.state import State
-from tiflow.security.principal import Principal, lesser_author
+from tiflow.security.principal import SUBMITTER, USER, Principal, lesser_author
 
 AUTHORS_FORMAT = 5
 
@@ -35,6 +36,18 @@ def author_of_values(state: State, call: Call) -> str:
     if call.outcome is not None and call.started_at_ms:  # a later deploy changes nothing
         return call.recorded_author
     return author_of(state, call)
+
+
+def author_on(state: State, executor: Executor) -> str:
+    """Return the author that root on a bound executor amounts to, because it can forge results and use task tokens.
+
+    Return "" for an executor that is trusted with everything, or that has joined a trial cluster without a token."""
+    window = state.access.open_join
+    if not executor.binding:
+        return ""
+    if window and not executor.joined_with and any(one.name == executor.name for one in window.executors):
+        return ""
+    return Principal(USER, executor.name, SUBMITTER, executor.binding).rights
 
 
 def lower(state: State, uid: int, author: str, *, is_of_version: bool = False) -> None:

@@ -196,6 +196,9 @@ def grant(
     state.calls.put(granted)
     if template.author not in ("", call.request.author):
         authors.lower(state, granted.uid, template.author, is_of_version=True)
+    if state.executors[allocation.executor].binding:
+        author = authors.author_on(state, state.executors[allocation.executor])
+        authors.lower(state, granted.uid, author, is_of_version=True)
     return rest
 
 
