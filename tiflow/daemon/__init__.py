@@ -15,5 +15,5 @@ Second, nothing may occupy the loop for long, because Raft and the leases depend
     interpreter.py   tunes the garbage collector, whose pauses would block the loop
     log/             writes the log in a thread, so that a slow disk or pipe blocks nothing
 
-`connections.py` limits the connections and file descriptors that callers can use up.
+`connections.py` limits the connections and file descriptors that callers can use up. `ports.py` opens the ports.
 """

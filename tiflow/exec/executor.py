@@ -18,8 +18,9 @@ from tiflow import __version__
 from tiflow.config.executor import ExecutorConfig
 from tiflow.daemon import log as logging_setup
 from tiflow.daemon.eventloop import next_round
+from tiflow.daemon.ports import grpc_error
 from tiflow.daemon.tasks import Scope, at_most
-from tiflow.errors import FailedPrecondition, TiflowError
+from tiflow.errors import TiflowError
 from tiflow.exec.agent.core import Agent
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.data import binding, layout
@@ -171,10 +172,7 @@ class ExecutorProcess:
         add_ExecutorServicer_to_server(service, guarded)
         guarded.add_generic_rpc_handlers((self._blobs.handler(),))
         if not add_port(server, config.addr, tls):
-            raise FailedPrecondition(
-                f"addr = {config.addr}: already in use by another process, or not an address of this machine; use"
-                " another address (--addr)"
-            )
+            raise grpc_error(config.addr, "--addr")
         if config.security.insecure:
             log.warning("security_disabled", reason="anyone who reaches the ports can read results and run code")
         await server.start()

@@ -15,6 +15,7 @@ from tiflow.config.master import NEW_PEERS_FILE, MasterConfig, metadata_warning
 from tiflow.config.settings import TEMPORARY_WARNING, is_temporary, prepare_data_dir
 from tiflow.daemon import eventloop, interpreter
 from tiflow.daemon import log as logging_setup
+from tiflow.daemon.ports import listen
 from tiflow.daemon.tasks import Scope, first
 from tiflow.errors import FailedPrecondition
 from tiflow.master.api.access.open_join import OpenJoinService
@@ -55,7 +56,6 @@ from tiflow.store.files import BlobFiles
 from tiflow.store.holder import Holder
 from tiflow.store.local import Store
 from tiflow.views.health import alone_warning
-from tiflow.web.server import listen
 
 T = TypeVar("T")
 
@@ -180,7 +180,7 @@ class _Master:
             web_listener = stack.enter_context(listen(config.http_addr, "--http-addr"))
         if config.http.metrics_addr:
             metrics_listener = stack.enter_context(listen(config.http.metrics_addr, "http.metrics-addr"))
-        _check_port_free(config.addr, "--addr")
+        listen(config.addr, "--addr").close()
         await context.raft.check_address()
 
         auditing = Scope("audit")
@@ -303,8 +303,3 @@ def _raft_config(config: MasterConfig, members: tuple[Member, ...]) -> RaftConfi
         format=FORMAT,
         disk_reserve_bytes=settings.disk_reserve.bytes,
     )
-
-
-def _check_port_free(address: str, option: str) -> None:
-    """Raise FailedPrecondition with the reason if the port cannot be bound: gRPC only reports "failed to bind"."""
-    listen(address, option).close()

@@ -6,7 +6,6 @@ talks to uvicorn's protocol object only through asyncio's `Protocol` and `Transp
 """
 
 import asyncio
-import errno
 import socket
 import ssl
 from collections.abc import Callable
@@ -18,10 +17,9 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from tiflow.base.addresses import parse_address
 from tiflow.daemon import tasks
 from tiflow.daemon.connections import HANDSHAKE_S, HTTP_MAX, ConnectionLimit, accept, disconnect
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import InvalidArgument
 from tiflow.security.tls import Tls
 from tiflow.web.errors import error_response
 from tiflow.web.own_certificate import OwnCertificate, asks_for
@@ -315,27 +313,3 @@ class _ParserTransport(asyncio.Transport):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self._transport.get_extra_info(name, default)
-
-
-def in_use(address: str, option: str) -> str:
-    return f"{option} = {address}: is in use by another process; stop it, or use another port"
-
-
-def listen(address: str, option: str) -> socket.socket:
-    """Return a listening socket. Raises FailedPrecondition, which names the option."""
-    host, port = parse_address(address, option)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listener = socket.socket(family, socket.SOCK_STREAM)
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    try:
-        listener.bind((host, port))
-    except OSError as error:
-        listener.close()
-        if error.errno == errno.EADDRINUSE:
-            raise FailedPrecondition(in_use(address, option)) from None
-        raise FailedPrecondition(
-            f"{option} = {address}: cannot be bound ({error.strerror}); use an address of this machine"
-        ) from None
-    listener.listen(socket.SOMAXCONN)
-    listener.setblocking(False)
-    return listener

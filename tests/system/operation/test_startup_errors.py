@@ -66,19 +66,29 @@ def test_the_error_names_the_invalid_setting_in_one_line(
     assert all(word in stderr for word in words), stderr
 
 
-@pytest.mark.parametrize("option", ["--addr", "--http-addr"])
-def test_the_error_names_a_port_that_is_in_use(tmp_path: Path, option: str):
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
-        other = {name: f"127.0.0.1:{free_port()}" for name in ("--addr", "--http-addr")}
-        other[option] = address
+@pytest.mark.parametrize(
+    "case", ["master --addr", "master --http-addr", "master --raft-port", "executor --addr", "executor --http-addr"]
+)
+def test_a_port_in_use_is_named_and_systemd_would_try_again(tmp_path: Path, case: str):
+    service, option = case.split()
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        options = {name: f"127.0.0.1:{free_port()}" for name in ("--addr", "--http-addr")}
+        options[option] = port if option == "--raft-port" else f"127.0.0.1:{port}"
+        others = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+        if service == "executor":
+            options["--join"] = others[0]
+        elif option == "--raft-port":
+            options["--peers"] = ",".join([options["--addr"], *others])
 
-        code, stderr = tiflow("master", *(word for pair in other.items() for word in pair), cwd=tmp_path)
+        code, stderr = tiflow(
+            service, "--insecure", *(f"{name}={one}" for name, one in options.items()), cwd=tmp_path
+        )
 
-    assert code == 5, stderr
-    assert address in stderr.splitlines()[-1]
+    unit = (REPOSITORY / f"deployments/engine/systemd/tiflow-{service}.service").read_text()
+    assert code == 7, stderr
+    assert "\nRestartPreventExitStatus=2 5\n" in unit
+    assert f"{port}: is in use" in stderr.splitlines()[-1]
     assert "Traceback" not in stderr
 
 

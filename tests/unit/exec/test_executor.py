@@ -253,7 +253,7 @@ async def test_an_executor_exits_when_its_port_is_in_use(start, leader):
 
     second = await start(leader, wait=False, addr=first.address)
 
-    assert await second.wait() == 5
+    assert await second.wait() == 7  # after 5, systemd would not start it again
 
 
 async def test_a_data_directory_in_use_is_refused(start, leader, monkeypatch, tmp_path):

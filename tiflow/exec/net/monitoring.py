@@ -11,6 +11,7 @@ from starlette.applications import Starlette
 from tiflow import __version__
 from tiflow.daemon.log import dropped_lines
 from tiflow.daemon.metrics import MetricsPage, ProcessMetrics
+from tiflow.daemon.ports import listen
 from tiflow.daemon.tasks import Scope
 from tiflow.exec.context import ExecutorContext
 from tiflow.exec.linux.procs import now
@@ -20,7 +21,7 @@ from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.security import certificate_expiry
 from tiflow.security.tls import Tls
 from tiflow.web.monitoring import health_routes, metrics_route
-from tiflow.web.server import WebServer, listen
+from tiflow.web.server import WebServer
 
 CONNECTIONS_MAX: Final = 16  #: most open files are reserved for tasks
 
@@ -38,7 +39,7 @@ class ExecutorMonitoring:
 
     @asynccontextmanager
     async def served(self, address: str, tls: Tls | None) -> AsyncIterator[None]:
-        """Serve HTTP at `address`. Raises FailedPrecondition if it cannot be bound."""
+        """Serve HTTP at `address`. Raises TiflowError if it cannot be bound."""
         app = Starlette(
             routes=[*health_routes(self._readiness), metrics_route("/metrics", lambda: self._scrape(tls))]
         )

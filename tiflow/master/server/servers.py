@@ -9,7 +9,7 @@ import grpc
 from starlette.routing import Route
 
 from tiflow.base.addresses import address_host
-from tiflow.daemon import connections
+from tiflow.daemon import connections, ports
 from tiflow.daemon.tasks import Scope
 from tiflow.errors import FailedPrecondition
 from tiflow.master.auth.gate import GrpcGate
@@ -29,7 +29,7 @@ from tiflow.web.guard import SiteGuard
 from tiflow.web.own_certificate import OwnCertificate
 from tiflow.web.route import ReplicaPosition
 from tiflow.web.router import api_routes, application
-from tiflow.web.server import WebServer, in_use
+from tiflow.web.server import WebServer
 from tiflow.web.session import session_routes
 
 METRICS_CONNECTIONS_MAX = 32
@@ -70,7 +70,7 @@ class Servers:
     @contextlib.asynccontextmanager
     async def serve_grpc(self, server: grpc.aio.Server) -> AsyncIterator[None]:
         if not add_port(server, self._config.addr, self._tls):
-            raise FailedPrecondition(in_use(self._config.addr, "--addr"))
+            raise ports.grpc_error(self._config.addr, "--addr")
         self._context.identity.save_for_clients()
         await server.start()
         try:

@@ -16,8 +16,8 @@ from google.protobuf.message import DecodeError
 
 from tiflow.base.addresses import address_host, address_port
 from tiflow.daemon.connections import ConnectionLimit, accept, disconnect
+from tiflow.daemon.ports import bind_error
 from tiflow.daemon.tasks import Scope
-from tiflow.errors import FailedPrecondition
 from tiflow.raft.api import Security
 from tiflow.raft.wire import raft_pb2 as pb
 
@@ -141,16 +141,14 @@ class Listener:
     def __init__(
         self, address: str, security: Security | None, admit: Callable[[bytes, DirectConnection], Awaitable[None]]
     ) -> None:
-        """Listen on `address` (host:port); port 0 selects a free port. Raises FailedPrecondition."""
+        """Listen on `address` (host:port); port 0 selects a free port. Raises TiflowError."""
         host, port = address_host(address), address_port(address)
         try:
             self._socket = socket.create_server(
                 (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=socket.SOMAXCONN
             )
         except OSError as error:
-            raise FailedPrecondition(
-                f"raft.port = {port}: cannot listen on {host} ({error.strerror}); use another port, or 0"
-            ) from None
+            raise bind_error(f"raft.port = {port}", error) from None
         self._socket.setblocking(False)
         self.port: int = self._socket.getsockname()[1]
         self._security = security

@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from tests.unit.raft.conftest import until
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import Unavailable
 from tiflow.raft.network import direct, transport
 from tiflow.raft.network.direct import TICKET_BYTES, DirectConnection, Listener, connect
 from tiflow.raft.wire import raft_pb2 as pb
@@ -76,7 +76,7 @@ async def test_an_oversized_or_invalid_frame_ends_the_connection(listener, frame
 def test_the_error_for_a_used_port_names_the_port():
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        with pytest.raises(FailedPrecondition, match=rf"raft.port = {port}: .*use another port"):
+        with pytest.raises(Unavailable, match=rf"raft.port = {port}: .*use another port"):
             Listener(f"127.0.0.1:{port}", None, answer)
 
 
