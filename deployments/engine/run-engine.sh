@@ -29,7 +29,8 @@ FILE is relative to the current directory or to the root of the repository. For 
   ../run-engine.sh deploy ./deployments/engine/docker-compose/3m1e.yaml
 
 Environment variables: TIFLOW_DATA (directory for the data of the masters, in place of Docker's volumes),
-TIFLOW_IMAGE, TIFLOW_MYSQL_IMAGE, READY_S (seconds to wait).
+TIFLOW_EXECUTOR_0_PROJECTS (binds executor-0 to these projects; likewise for 1 and 2), TIFLOW_TMP_SIZE,
+TIFLOW_SHM_SIZE, TIFLOW_PIDS_LIMIT, TIFLOW_IMAGE, TIFLOW_MYSQL_IMAGE, READY_S (seconds to wait).
 USAGE
 }
 
@@ -118,6 +119,7 @@ deploy() {
         fail "$FILES has no service server-master-0; the clusters of this project are ./$CLUSTERS/[13]m*.yaml"
     check_images
     check_data
+    check_bindings
     check_running
     check_members
     check_ports
@@ -272,6 +274,17 @@ check_data() {
     elif [ "${used%/}" != "${DATA%/}" ]; then
         fail "the deployed cluster has its data in $used, not in $DATA; set TIFLOW_DATA=$used, or move the data (docs/operate/docker-compose.md)"
     fi
+}
+
+# An executor keeps its certificate and its data in a new container, so a changed variable would not change its binding.
+check_bindings() {
+    local service used wanted
+    while read -r service used; do
+        grep -qx "$service" <<<"$SERVICES" || continue
+        wanted=$(sed -n "/^  $service:\$/,/^  [a-z]/s/^ *tiflow.projects: //p" <<<"$CONFIG" | tr -d "\"'")
+        [ "$used" = "$wanted" ] ||
+            fail "$service serves ${used:-all projects}, and cannot change to ${wanted:-all projects}; set TIFLOW_EXECUTOR_${service#*-}_PROJECTS=$used, or remove that executor first (docs/operate/docker-compose.md)"
+    done < <(containers '{{.Label "com.docker.compose.service"}} {{.Label "tiflow.projects"}}' | grep '^executor-')
 }
 
 # Prints the command that deletes the cluster and its jobs.

@@ -20,6 +20,7 @@ services:
     command: [--name, executor-0, --join, "server-master-0:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-0:10241"]
     depends_on: {server-master-0: {condition: service_started}}
     volumes: ["keys-executor-0:/keys:ro"]
+    labels: {tiflow.projects: "${TIFLOW_EXECUTOR_0_PROJECTS:-}"}
 
 networks:
   database: {internal: true}

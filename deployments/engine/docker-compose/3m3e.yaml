@@ -32,16 +32,19 @@ services:
     command: [--name, executor-0, --join, "server-master-0:10240,server-master-1:10240,server-master-2:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-0:10241"]
     depends_on: {server-master-0: {condition: service_started}, server-master-1: {condition: service_started}, server-master-2: {condition: service_started}}
     volumes: ["keys-executor-0:/keys:ro"]
+    labels: {tiflow.projects: "${TIFLOW_EXECUTOR_0_PROJECTS:-}"}
   executor-1:
     extends: {file: base.yaml, service: executor}
     command: [--name, executor-1, --join, "server-master-0:10240,server-master-1:10240,server-master-2:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-1:10241"]
     depends_on: {server-master-0: {condition: service_started}, server-master-1: {condition: service_started}, server-master-2: {condition: service_started}}
     volumes: ["keys-executor-1:/keys:ro"]
+    labels: {tiflow.projects: "${TIFLOW_EXECUTOR_1_PROJECTS:-}"}
   executor-2:
     extends: {file: base.yaml, service: executor}
     command: [--name, executor-2, --join, "server-master-0:10240,server-master-1:10240,server-master-2:10240", --addr, "0.0.0.0:10241", --advertise-addr, "executor-2:10241"]
     depends_on: {server-master-0: {condition: service_started}, server-master-1: {condition: service_started}, server-master-2: {condition: service_started}}
     volumes: ["keys-executor-2:/keys:ro"]
+    labels: {tiflow.projects: "${TIFLOW_EXECUTOR_2_PROJECTS:-}"}
 
 networks:
   database: {internal: true}

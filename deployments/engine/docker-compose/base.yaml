@@ -53,7 +53,10 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    tmpfs: ["/tmp:mode=1777", "/data:uid=10001,gid=10001"]
+    # These files are in the host's memory, and all containers share the host's process ids.
+    tmpfs: ["/tmp:mode=1777,size=${TIFLOW_TMP_SIZE:-1g}", "/data:uid=10001,gid=10001,size=${TIFLOW_TMP_SIZE:-1g}"]
+    shm_size: ${TIFLOW_SHM_SIZE:-64m}
+    pids_limit: ${TIFLOW_PIDS_LIMIT:-20000}
     restart: unless-stopped
     stop_grace_period: 20s
     # By default, Docker keeps the log of a container forever. These are the defaults of [log] file.
@@ -71,9 +74,10 @@ services:
       - --ca-key-path=/keys/ca-key.pem
       - --tokens=ops:admin:/keys/ops.token
       - --tokens=prometheus:metrics:/keys/prometheus.token
-      - --tokens=executor-0:join:/keys/executor-0.token
-      - --tokens=executor-1:join:/keys/executor-1.token
-      - --tokens=executor-2:join:/keys/executor-2.token
+      # A variable such as TIFLOW_EXECUTOR_0_PROJECTS=payroll,research binds that executor to these projects.
+      - --tokens=executor-0:join:/keys/executor-0.token${TIFLOW_EXECUTOR_0_PROJECTS:+:}${TIFLOW_EXECUTOR_0_PROJECTS:-}
+      - --tokens=executor-1:join:/keys/executor-1.token${TIFLOW_EXECUTOR_1_PROJECTS:+:}${TIFLOW_EXECUTOR_1_PROJECTS:-}
+      - --tokens=executor-2:join:/keys/executor-2.token${TIFLOW_EXECUTOR_2_PROJECTS:+:}${TIFLOW_EXECUTOR_2_PROJECTS:-}
     networks: [default, database]
     environment:
       # the driver reads the password from this file

@@ -17,6 +17,8 @@ from contextlib import ExitStack
 from itertools import chain
 from typing import Any, Final
 
+from cryptography import x509
+
 from tests.system.deploy.closed import (
     HAS_LANDLOCK,
     Executor,
@@ -42,6 +44,7 @@ from tests.system.deploy.engine import (
 from tests.system.deploy.manifests import Manifests
 from tests.system.deploy.pods import CONFIG_HOME, DATA, MARKS, RUN_ENGINE, SCRATCH, Cluster, until
 from tests.system.deploy.tools import ENGINE, REPOSITORY, TOOLS, run
+from tiflow.security.certificates import principal_of
 
 PODS: Final = SCRATCH / "pods"  #: volumes of the pods of the helm chart
 SAVED_TOKEN: Final = CONFIG_HOME / "tiflow/tokens/127.0.0.1:10240"
@@ -167,6 +170,25 @@ def scale_in(cluster: Cluster) -> None:
         raise Failed(f"expected only executor-0, got {left}")
     cluster.finished("fewer", 60)
     log("scaled from three executors to one")
+
+
+def bind_an_executor(cluster: Cluster) -> None:
+    """Follows docs/operate/docker-compose.md."""
+    binding = {"TIFLOW_EXECUTOR_0_PROJECTS": "research,other"}
+    if "remove that executor first" not in cluster.rejection("deploy", "3m1e.yaml", **binding):
+        raise Failed("an executor that has joined was not refused a new binding")
+    cluster.tiflow("project", "set", "research")
+    for variables, project in (binding, "research"), (dict.fromkeys(binding, ""), "default"):
+        cluster.tiflow("executor", "drain", "--wait", "executor-0")
+        cluster.compose("rm", "--force", "--stop", "--volumes", "executor-0")
+        cluster.tiflow("executor", "drain", "--undo", "executor-0")
+        cluster.tiflow("token", "revoke", "--certificates", "executor-0")
+        cluster.deploy("3m1e.yaml", **variables)
+        cluster.shell_on_master(f"TIFLOW_PROJECT={project} /tiflow job run -- true")
+        certificate = cluster.shell("executor-0", f"cat {EXECUTOR.data_dir}/tls/executor.pem")
+        named = principal_of(x509.load_pem_x509_certificate(certificate.encode()))
+        if named is None or ("research" in named[1].projects) != (variables is binding):
+            raise Failed(f"with {variables}, the certificate is for {named}")
 
 
 def _containers(cluster: Cluster) -> list[str]:
@@ -423,6 +445,7 @@ STEPS: Final[Mapping[str, Sequence[Callable[[Cluster], None]]]] = {
         disconnect_executor,
         upgrade,
         scale_in,
+        bind_an_executor,
         reboot,
         reboot_with_an_empty_tmp,
         add_monitoring,

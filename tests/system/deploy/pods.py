@@ -37,7 +37,7 @@ class Cluster:
     def engine(self) -> Docker:
         return self._docker
 
-    def deploy(self, file: str, *additions: Path, image: str = IMAGE) -> str:
+    def deploy(self, file: str, *additions: Path, image: str = IMAGE, **variables: str) -> str:
         """Start the cluster, or change it to match the files. Its executors share MARKS.
 
         Returns:
@@ -49,7 +49,7 @@ class Cluster:
         override.write_text(json.dumps({"services": executors}))
         self._files = [str(COMPOSE / file), *map(str, additions), str(override)]
         started_s = time.monotonic()
-        environment = self._environment | {"TIFLOW_IMAGE": image}
+        environment = self._environment | {"TIFLOW_IMAGE": image} | variables
         printed = self._docker.run("bash", RUN_ENGINE, "deploy", *self._files, env=environment)
         log(f"{file} is ready, {time.monotonic() - started_s:.1f} s after its start")
         return printed

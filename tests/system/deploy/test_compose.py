@@ -9,6 +9,7 @@ import pytest
 
 from tests.system.deploy.tools import ENGINE, run, tool
 from tiflow.cli.main import main
+from tiflow.config.master import load_master
 
 COMPOSE = ENGINE / "docker-compose"
 CLUSTERS = {"1m1e": (1, 1), "1m3e": (1, 3), "3m1e": (3, 1), "3m3e": (3, 3)}
@@ -35,6 +36,8 @@ def test_a_cluster_has_the_masters_and_executors_in_its_name(name: str):
         if service in executors or len(masters) > 1:
             assert peers == command[command.index("--peers" if service in masters else "--join") + 1]
         assert services[service]["read_only"]
+        assert all(",size=" in mount for mount in services[service]["tmpfs"])
+        assert (int(services[service]["shm_size"]), services[service]["pids_limit"]) == (64 << 20, 20_000)
         assert services[service]["logging"]["options"]["max-size"]
         assert "--ca-path=/keys/ca.pem" in services[service]["entrypoint"]
         assert mounts(services[service])["/keys"] == ("keys-masters" if service in masters else f"keys-{service}")
@@ -111,6 +114,20 @@ def test_executors_share_no_keys_and_no_data_with_masters_or_each_other(monkeypa
         assert "--data-dir=/var/lib/tiflow/executor" in services[name]["entrypoint"]
         assert mounts(services[name]) == own
         assert f"--tokens={name}:join:/keys/{name}.token" in master["entrypoint"]
+
+
+@pytest.mark.parametrize("name", CLUSTERS)
+def test_a_variable_binds_the_token_of_one_executor(name: str, monkeypatch: pytest.MonkeyPatch):
+    last = CLUSTERS[name][1] - 1
+    monkeypatch.setenv(f"TIFLOW_EXECUTOR_{last}_PROJECTS", "a,b")
+    done = run(tool("venv/bin/docker-compose"), "-f", str(COMPOSE / f"{name}.yaml"), "config", "--format", "json")
+    services = json.loads(done.stdout)["services"]
+    options = [one.removeprefix("--tokens=") for one in services["server-master-0"]["entrypoint"] if ":join:" in one]
+
+    tokens = load_master(None, tokens=options).security.tokens
+
+    assert {one.name: one.projects for one in tokens if one.projects} == {f"executor-{last}": ("a", "b")}
+    assert services[f"executor-{last}"]["labels"] == {"tiflow.projects": "a,b"}
 
 
 def test_no_master_gets_an_empty_volume_if_the_cluster_has_its_data_in_a_directory(tmp_path: Path):
