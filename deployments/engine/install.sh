@@ -33,7 +33,8 @@ repeat, and keeps your data and settings. To upgrade a machine, repeat the comma
   --masters A,B,C     the first of three masters, with an executor; also grows a single server
   --join FILE         a further master, with an executor; --masters writes FILE
   --executor A,B,C    an executor for these masters; asks for a token, unless you add --token-file FILE
-                      (a reusable token also needs --name NAME and --ca-path FILE)
+                      (a reusable token also needs --name NAME and --ca-path FILE); a token that was
+                      created with --project binds the executor, which needs a machine without a master
   --replace-master A,B,C
                       a master in place of a lost one; list the remaining masters and this machine. It needs the
                       cluster's keys in ~/tiflow-keys, or in --keys DIR
@@ -452,7 +453,7 @@ remove_services() {
         echo "stopping and removing $service"
         systemctl stop $service
         systemctl disable --quiet $service
-        rm -f /usr/local/lib/systemd/system/$service.service
+        rm -rf /usr/local/lib/systemd/system/$service.service{,.d}
     done
     systemctl daemon-reload
 }

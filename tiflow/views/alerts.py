@@ -127,6 +127,12 @@ def _storage(overview: ClusterOverview) -> Iterator[Alert]:
     if database.backup_error:
         text = f"the last backup failed: {database.backup_error}; this ends once a scheduled backup succeeds"
         yield Alert(WARNING, "backup", text, "tiflow status -o wide")
+    if database.backup_key_missing:
+        text = (
+            "tasks on a master's machine can read the backups through its cloud role; give the masters keys such as "
+            f"{database.backup_key_missing}, and deny the role access to the bucket"
+        )
+        yield Alert(WARNING, "backup", text, "", subject="the keys of the backups")
 
 
 def _executors(overview: ClusterOverview) -> Iterator[Alert]:

@@ -708,8 +708,10 @@ class MetadataInfo(Struct, frozen=True):
     backup_masters: tuple[str, ...] = ()  #: addresses of the masters that have that file; empty for a URL
     #: if jobs with chosen ids have expired early in the last day, how long the archive has kept the last one
     ids_kept_ms: Millis | None = None
+    #: if tasks can use the cloud role that writes the backups, the variable that would give the masters their own key
+    backup_key_missing: str = ""
 
-    __added_fields__ = ("backup_file", "backup_masters", "ids_kept_ms")
+    __added_fields__ = ("backup_file", "backup_masters", "ids_kept_ms", "backup_key_missing")
 
     @property
     def has_backlog(self) -> bool:

@@ -97,6 +97,19 @@ builder = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1, 
 new = builder.sign(serialization.load_pem_private_key(sys.argv[1].encode(), None), hashes.SHA256())
 path.write_bytes(new.public_bytes(serialization.Encoding.PEM))
 """
+#: starts a service, and occupies its port until systemd has started it again
+HOLD_PORT = """
+import socket, subprocess, sys, time
+
+with socket.create_server(("", int(sys.argv[2]))):
+    subprocess.run(["systemctl", "start", sys.argv[1]], check=True)
+    while True:
+        shown = subprocess.check_output(["systemctl", "show", sys.argv[1]], text=True)
+        assert "ActiveState=failed" not in shown
+        if "SubState=auto-restart" in shown:
+            break
+        time.sleep(0.1)
+"""
 #: other services of a machine, by their names
 NEIGHBOURS = {
     "database": "[Service]\nExecStartPre=sleep 5\nExecStart=sleep infinity",
@@ -533,6 +546,23 @@ def test_executors_come_and_go_and_a_server_is_repaired_and_uninstalled(network:
     finish_work(server)
     install(server, "uninstall --delete-data")
     assert server.shell("find /etc/tiflow /var/lib/tiflow /var/lib/tiflow-task -mindepth 1") == ""
+
+
+def test_an_executor_is_bound_only_without_a_master_and_services_wait_for_their_ports(network: Network):
+    server, other = new_server(network), network.add()
+    copy_software(other, "this")
+    server.shell("tiflow project set research")
+    token = server.shell("tiflow token create gpu --role executor --project research 2>/dev/null")
+    code, output = server.attempt("/shared/this/install.sh --executor 10.0.0.10", token)
+    assert (code, "is bound to research" in output) == (1, True), output
+    assert "is bound to research" in install(other, "--executor 10.0.0.10", stdin=token)
+    assert "run the master on another machine" in refusal(other, "--single")
+    assert "cloud role" in refusal(server, "--backup-to s3://bucket/tiflow")
+    assert server.shell("systemctl show --property SocketBindDeny tiflow-executor").count("tcp") == 3
+
+    for service, port in ("tiflow-master", 10240), ("tiflow-master", 10250), ("tiflow-executor", 10241):
+        server.shell(f"systemctl stop {service}; python3 - {service} {port}", HOLD_PORT)
+        wait_for_cluster(server, masters=1, executors=2)
 
 
 def test_a_server_of_the_previous_release_is_upgraded_and_grows(network: Network):

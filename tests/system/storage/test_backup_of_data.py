@@ -316,6 +316,25 @@ def test_incomplete_scheduled_backups_are_reported_and_leave_the_last_complete_o
     assert named(restore(cluster, "m1", directory)[1]) == {"job lost"}
 
 
+def test_status_reports_a_bucket_that_tasks_can_read(new_cluster: Callable[..., Cluster]):
+    cluster = new_cluster(masters=1, executors=1)
+    client, (name,) = cluster.client(), cluster.masters
+    with (cluster.directory / f"{name}.toml").open("a") as file:
+        file.write('\n[backup]\nto = "s3://bucket/tiflow"\n')
+    # The bucket is in memory, so nothing asks a cloud for credentials.
+    fake = (
+        "import os, fsspec, fsspec.implementations.memory as m; os.environ['HOME'] = '/nonexistent'; "
+        "fsspec.register_implementation('s3', m.MemoryFileSystem, clobber=True)"
+    )
+    for key in ("", "own"):
+        cluster.kill(name)
+        cluster.patch(name, f"{fake}; os.environ['AWS_ACCESS_KEY_ID'] = {key!r}")
+        cluster.restart(name)
+        eventually(lambda: leader_overview(client).metadata.backup_file, within_s=60)
+        client.start({"argv": ["true"]}).wait()
+        assert any("cloud role" in alert.text for alert in client.admin.overview().alerts) == (not key)
+
+
 def test_the_newest_backup_and_its_outcome_survive_the_leader(new_cluster: Callable[..., Cluster], tmp_path: Path):
     cluster = new_cluster(masters=3, executors=0)
     client = cluster.client()

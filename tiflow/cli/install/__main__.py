@@ -2,10 +2,12 @@
 
 import os
 import re
+import select
 import sys
-from functools import partial
+from functools import cache, partial
+from io import BufferedReader
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import click
 
@@ -61,7 +63,8 @@ def main(
             join_file=Path(value if role == JOIN else ""),
             address=_checked_host(address),
             name=name,
-            read_token=str if dry_run else partial(_read_token, token_file, ca_path, name),
+            read_token=str if dry_run else cache(partial(_read_token, token_file, ca_path, name)),
+            has_token=lambda: bool(token_file) or (not dry_run and _has_piped_token()),
             **options,
         )
         install(request, Host(), dry_run=dry_run)
@@ -119,6 +122,12 @@ def _checked_host(host: str) -> str:
     except InvalidArgument:
         raise InvalidArgument(f"--address = {host}: must be an IP address or a host name, without a port") from None
     return host
+
+
+def _has_piped_token() -> bool:
+    if sys.stdin.isatty() or not select.select([sys.stdin], [], [], 1)[0]:
+        return False
+    return cast(BufferedReader, sys.stdin.buffer).peek().startswith((b"tj_", b"tf_"))
 
 
 def _read_token(file: str, ca_path: str, name: str) -> str:

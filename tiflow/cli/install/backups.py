@@ -17,6 +17,7 @@ from tiflow.cli.common.output import echo
 from tiflow.cli.install import settings
 from tiflow.cli.install.host import BACKUPS, MASTER, Host
 from tiflow.errors import FailedPrecondition, InvalidArgument, redact
+from tiflow.master.backups.own_keys import missing_key
 
 _SHELL_SYNTAX = re.compile(r"""\s*(export\s|\w+=("[^"]*"|'[^']*'|[^"']*)\s+#)""")
 _PROBE = """
@@ -38,6 +39,15 @@ def check_destination(host: Host, to: str) -> None:
             f"--backup-to = {to}: must be a URL such as s3://bucket/tiflow; for a network file system, mount it at "
             f"{BACKUPS}, which is the only place where the master's unit may write backups"
         )
+
+
+def why_tasks_can_read(host: Host, to: str) -> str:
+    if not (variable := missing_key(to, _variables(host))):
+        return ""
+    return (
+        f"the backups in {redact(to)} have no keys of their own, and tasks can use this machine's cloud role too; "
+        f"put keys such as {variable} into {host.master_variables}, and deny the role access to the bucket"
+    )
 
 
 def check_restore(host: Host, keys: Path) -> None:

@@ -40,6 +40,7 @@ class Host:
         self.executor_data = root / "var/lib/tiflow/executor"
         self.executor_certificate = self.executor_data / "tls/executor.pem"
         self.move = root / "var/lib/tiflow/move"  #: exists only while a single master is being converted
+        self.port_rules = root / f"usr/local/lib/systemd/system/{EXECUTOR}.service.d/master-ports.conf"
         self.task_home = root / "var/lib" / TASK_USER
         self.mail_aliases = root / "etc/aliases"
         self.backups = root / BACKUPS.lstrip("/")

@@ -24,7 +24,7 @@ from tiflow.cli.install.host import (
     Host,
 )
 from tiflow.cli.install.replacement import Replacement
-from tiflow.cli.install.units import Unit
+from tiflow.cli.install.units import Unit, has_port_rules, install_port_rules
 from tiflow.config.master import load_master
 from tiflow.config.security import OWN_TLS, has_own_authority
 from tiflow.errors import FailedPrecondition, InvalidArgument
@@ -51,6 +51,7 @@ class Request:
     restore: str = ""  #: with --single, the backup from which the master's data is created
     allow_loss: bool = False  #: whether that backup may lack data or keys
     read_token: Callable[[], str] = str  #: returns the token of an executor; may prompt for it
+    has_token: Callable[[], bool] = bool  #: whether a token was passed in a file or a pipe
 
 
 class Step(NamedTuple):
@@ -68,6 +69,7 @@ class Plan:
         self.warnings: list[str] = []
         self._present = [one for one in (MASTER, EXECUTOR) if host.is_enabled(one) or host.is_active(one)]
         self.services = self._choose_services()
+        self._has_both = self.services == [MASTER, EXECUTOR]
         self._members = growth.count_members(host)
         self._config = None
         if MASTER in self.services and host.master_settings.exists():
@@ -79,6 +81,7 @@ class Plan:
         self.grows = request.role == MASTERS and (self._is_converted or not self._has_peers())
         #: whether the plan stops a cluster that already exists
         self.stops_cluster = self.grows and self._members == 1
+        self._check_binding()
         self._check_role()
         self._check_task_user()
         self._check_ports()
@@ -89,6 +92,8 @@ class Plan:
         self._add_backups()
         self._add_units()
         self._add_settings()
+        if self._has_both and not has_port_rules(host):
+            self._add("keep tasks off the master's ports, if systemd supports that", install_port_rules)
         self._add_enabling()
         if self._replacement is not None:
             self._add_replacement(self._replacement)
@@ -197,6 +202,20 @@ class Plan:
             self._check_growth()
         if EXECUTOR in self.services and host.executor_settings.exists():
             self._check_executor_settings()
+
+    def _check_binding(self) -> None:
+        """Root can read a master's keys, so a binding would promise nothing on a master's machine."""
+        request, host = self._request, self._host
+        is_kept = request.role == UPGRADE and self._has_both and not services.may_need_token(host)
+        if self._has_both and not is_kept and (projects := services.binding(host)):
+            raise FailedPrecondition(
+                f"this machine's executor is bound to {', '.join(projects)}, but a master has the keys of all "
+                "projects; run the master on another machine"
+            )
+        if request.role != EXECUTOR_ONLY or not (self._has_both or self._members):
+            return
+        if request.has_token() if self._has_both else self._executor_joins():  # a running master creates the token
+            self._add("check that the token is not bound", services.refuse_bound, self.masters, request.read_token)
 
     def _check_task_user(self) -> None:
         if not self._request.task_user:
@@ -348,10 +367,22 @@ class Plan:
                 raise FailedPrecondition("--backup-to: this machine runs no master now; omit the option")
             backups.check_destination(host, request.backup_to)
             self._add(f"check that the master can write to {request.backup_to}", backups.probe, request.backup_to)
+        self._check_backup_keys()
         if request.restore:
             keys, own = request.keys or host.saved_keys, self._own_address()
             backups.check_restore(host, keys)
             self._add("restore the backup", backups.restore, request.restore, keys, own, request.allow_loss)
+
+    def _check_backup_keys(self) -> None:
+        """Refuse to put tasks beside a bucket that they could read. If they are there already, only warn."""
+        old = self._config.backup.to if self._config else ""
+        to = self._request.backup_to or old
+        if not (self._has_both and (problem := backups.why_tasks_can_read(self._host, to))):
+            return
+        is_new_cluster = not self._members and self._request.role in (SINGLE, MASTERS)
+        if to != old or is_new_cluster or self._present == [MASTER]:
+            raise FailedPrecondition(problem)
+        self.warnings.append(problem)
 
     def _add_units(self) -> None:
         units = [Unit(self._host, self._request.units, service) for service in self.services]

@@ -16,6 +16,7 @@ from tiflow.client.connecting.contexts import edit_config, read_config
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import FailedPrecondition, TiflowError
 from tiflow.master.backups.backup_file import SECRET_KEYS, read_keys
+from tiflow.security.certificates import principal_of
 from tiflow.security.files import write_file
 from tiflow.security.service_users import as_user_of
 from tiflow.security.tokens import read_token
@@ -126,6 +127,24 @@ def has_joined(host: Host) -> bool:
     if host.read_executor_certificate() is not None:
         return True
     return host.executor_settings.exists() and not settings.read_executor(host).security.token_file
+
+
+def binding(host: Host) -> tuple[str, ...]:
+    """Return the projects that the executor's certificate names."""
+    with suppress(ValueError):
+        if named := principal_of(x509.load_pem_x509_certificate(host.read_executor_certificate() or b"")):
+            return named[1].projects
+    return ()
+
+
+def refuse_bound(host: Host, masters: Sequence[str], token: Callable[[], str]) -> None:
+    with Client(masters, token=token(), timeout=CALL_S) as client:
+        projects = client.admin.whoami().projects
+    if projects:
+        raise FailedPrecondition(
+            f"the token is bound to {', '.join(projects)}, but {host.master_data} has the keys of all projects; "
+            "run this executor on a machine without a master"
+        )
 
 
 def may_need_token(host: Host) -> bool:

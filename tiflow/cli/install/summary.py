@@ -6,7 +6,7 @@ from tiflow import __version__
 from tiflow.base.addresses import address_host, address_port, format_address, is_loopback
 from tiflow.cli.install import services, settings
 from tiflow.cli.install.host import EXECUTOR_PORT, HTTP_PORT, MASTER, MASTER_PORT, RAFT_PORT, Host
-from tiflow.cli.install.plan import JOIN, MASTERS, REPLACE, UPGRADE, Plan, Request
+from tiflow.cli.install.plan import EXECUTOR_ONLY, JOIN, MASTERS, REPLACE, UPGRADE, Plan, Request
 from tiflow.config.master import MasterConfig
 from tiflow.errors import redact
 
@@ -15,8 +15,11 @@ Section = tuple[str, list[str]]  #: a heading, and the lines below it
 
 def summarize(plan: Plan, request: Request, host: Host) -> list[Section]:
     running = f"tiflow {__version__} is running: {', '.join(plan.services)}"
+    trust = "The executor is not bound, so it is trusted with all projects."
+    if projects := services.binding(host):
+        trust = f"The executor is bound to {', '.join(projects)}, and gets nothing of other projects."
     if MASTER not in plan.services:
-        return [(running, ["`tiflow executor list` on a master shows this executor."])]
+        return [(running, [trust, "`tiflow executor list` on a master shows this executor."])]
     config = settings.read_master(host)
     if request.restore:
         return [_after_restore(host), _copies(plan, config, host)]
@@ -33,7 +36,8 @@ def summarize(plan: Plan, request: Request, host: Host) -> list[Section]:
             f"Delete this machine's copy of the keys in {request.keys or host.saved_keys}.",
         ]
         return [(running, lines), _firewall(plan)]
-    sections = [(running, []), *_dashboard(config), _laptop(plan, host), _copies(plan, config, host), _firewall(plan)]
+    sections = [(running, [trust] if request.role == EXECUTOR_ONLY else []), *_dashboard(config)]
+    sections += [_laptop(plan, host), _copies(plan, config, host), _firewall(plan)]
     if request.role == JOIN and request.join_file.exists():
         sections.append(("Clean up", [f"rm {request.join_file}    # it contains the cluster's keys"]))
     return sections

@@ -1,6 +1,7 @@
 """The service for the first page of the dashboard."""
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -18,6 +19,7 @@ from tiflow.master.api.job_list import job_counts, list_jobs
 from tiflow.master.api.jobs import JobService
 from tiflow.master.api.retrying_jobs import RetryingJobs
 from tiflow.master.auth.token_expiry import LIFETIME_MS_MIN, is_near_end
+from tiflow.master.backups.own_keys import missing_key
 from tiflow.master.blobs.census import RISKS, Risk
 from tiflow.master.context import Context
 from tiflow.master.leader.leader import Leader
@@ -123,7 +125,7 @@ class OverviewService:
             executors=executors,
             slots=slots,
             tasks_waiting=sum(count for name, count in tasks_due.items() if principal.sees(name)),
-            metadata=MetadataInfo(**self._storage.status()),
+            metadata=MetadataInfo(**self._storage.status(), backup_key_missing=self._missing_backup_key(leader)),
             warning=warning if leader else "only a leader knows why jobs wait and which executors are unhealthy",
             cluster_id=self._context.raft.cluster_id,
             archived=sum(cluster.archived.values()),
@@ -184,6 +186,14 @@ class OverviewService:
             revision = min(one.revision, seen_revision or one.revision)
             await self._context.proposer.propose(acknowledge, subject_of(one), revision, caller.name)
         return tuple(with_acknowledgement(self._context.state, one) for one in failures)
+
+    def _missing_backup_key(self, leader: Leader | None) -> str:
+        """Return the variable that the backups lack, if tasks run on a master's machine, with its cloud role."""
+        variable = missing_key(self._context.config.backup.to, os.environ)
+        if not (leader and variable):
+            return ""
+        machines = {place.machine for place in leader.blobs.places().all.values() if place.is_master}
+        return variable if any(session.machine in machines for session in leader.sessions.values()) else ""
 
     async def _problems(self, state: State, now_ms: int, principal: Principal) -> tuple[list[Problem], str]:
         """Return what needs attention, including acknowledged problems, and a warning if some may be missing."""

@@ -10,17 +10,20 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from tiflow.cli.install import growth, services, settings
+from tiflow.cli.install import growth, services, settings, units
 from tiflow.cli.install.__main__ import install, parse_masters
 from tiflow.cli.install.host import EXECUTOR, MASTER, PROGRAM, SHUTDOWN, Host
 from tiflow.cli.install.plan import Plan, Request
 from tiflow.cli.install.replacement import find_lost
 from tiflow.cli.install.services import save_context
+from tiflow.cli.install.summary import summarize
 from tiflow.cli.install.units import Unit
 from tiflow.errors import TiflowError
 from tiflow.raft.storage.identity import Identity, save_identity
 from tiflow.sched.state.cluster import FORMAT
+from tiflow.security import certificates
 from tiflow.security.files import write_file
+from tiflow.security.principal import Principal
 from tiflow.views.records import MasterInfo
 
 ROOT = Path(__file__).parents[4]
@@ -84,6 +87,7 @@ def server(bare: FakeHost) -> FakeHost:
     host.link.symlink_to(PROGRAM)
     for service in (*host.running, SHUTDOWN):
         Unit(host, UNITS, service).install()
+    write(host.port_rules, units._port_rules(host))
     save_context(host)
     return host
 
@@ -102,7 +106,7 @@ def test_a_dry_run_prints_the_steps_and_changes_nothing(bare: FakeHost, capsys: 
 
     heading, *lines = capsys.readouterr().out.splitlines()
     assert "would" in heading
-    verbs = "create make link create install write write enable start create copy start run connect"
+    verbs = "create make link create install write write keep enable start create copy start run connect"
     assert [line.split()[0] for line in lines] == verbs.split()
     assert list(bare.root.iterdir()) == []
 
@@ -400,3 +404,69 @@ def test_unsafe_backup_options_are_refused(server: FakeHost, options: dict[str, 
     with pytest.raises(TiflowError, match=reason) as refusal:
         steps(server, "--single", **options)
     assert "hunter2" not in str(refusal.value)
+
+
+def test_tasks_are_kept_off_the_changed_ports_of_the_master(server: FakeHost):
+    assert re.findall(r"Deny=tcp:(\d+)", server.port_rules.read_text()) == ["10240", "10242", "10250"]
+    write(server.master_settings, server.master_settings.read_text().replace("10250", "8443"))
+    write(server.executor_settings, server.executor_settings.read_text().replace("10241", "10242"))
+
+    assert steps(server, "--upgrade").startswith("keep tasks off")
+    assert re.findall(r"Deny=tcp:(\d+)", units._port_rules(server)) == ["8443", "10240"]
+
+
+@pytest.fixture
+def bound(bare: FakeHost) -> FakeHost:
+    """A machine after `--executor` with a bound token."""
+    bare.running = {EXECUTOR: "this"}
+    write(bare.executor_settings, settings.new_executor(bare, bare.address, PEERS))
+    certificates.create_authority(bare.root, 1)
+    principal = Principal("executor", "gpu", projects=("research",))
+    _, path, _ = certificates.Authority.in_directory(bare.root).issue(bare.root, "gpu", principal, (), days=1)
+    write(bare.executor_certificate, Path(path).read_text())
+    return bare
+
+
+def test_the_summary_names_the_binding(bound: FakeHost):
+    request = Request("--executor", UNITS, masters=PEERS)
+    assert "is bound to research" in str(summarize(Plan(request, bound), request, bound))
+
+
+@pytest.mark.parametrize("role", ["--single", "--masters", "--replace-master"])
+def test_no_master_is_added_to_a_bound_machine(bound: FakeHost, role: str):
+    with pytest.raises(TiflowError, match=r"bound to research.*another machine"):
+        steps(bound, role, masters=() if role == "--single" else PEERS)
+
+
+@pytest.mark.parametrize("running", [{MASTER: "this"}, {}])
+def test_a_bound_token_is_refused_first_beside_a_master_or_its_data(
+    server: FakeHost, running: dict[str, str], monkeypatch: pytest.MonkeyPatch
+):
+    server.running = running
+    server.executor_certificate.unlink()
+    monkeypatch.setattr(services, "Client", client := MagicMock())
+    client().__enter__().admin.whoami.return_value = Principal("user", "gpu", "join", ("research",))
+    request = Request("--executor", UNITS, masters=PEERS[:1], has_token=lambda: True)
+
+    with pytest.raises(TiflowError, match=r"bound to research.*without a master"):
+        Plan(request, server).steps[0].run()
+
+
+@pytest.mark.parametrize("to", ["s3://bucket/tiflow", "gs://bucket", "abfs://bucket", "simplecache::s3://bucket"])
+def test_a_new_bucket_beside_an_executor_needs_its_own_keys(bare: FakeHost, to: str):
+    write(bare.master_variables, "AWS_REGION=eu-west-1\nAWS_ACCESS_KEY_ID=\nFSSPEC_GS_TOKEN=cloud\n")
+    with pytest.raises(TiflowError, match=r"cloud role.*master\.env"):
+        steps(bare, "--single", backup_to=to)
+
+
+def test_existing_backups_through_a_role_continue_but_get_no_new_executor(server: FakeHost):
+    with pytest.raises(TiflowError, match="cloud role"):
+        steps(server, "--upgrade", backup_to="s3://bucket")
+    write(server.master_settings, server.master_settings.read_text().replace("/var/backups/tiflow", "s3://bucket"))
+    for role in ("--upgrade", "--single"):
+        assert "cloud role" in Plan(Request(role, UNITS, backup_to="s3://bucket"), server).warnings[0]
+
+    del server.running[EXECUTOR]
+    assert "send the backups" in steps(server, "--upgrade", backup_to="s3://other")
+    with pytest.raises(TiflowError, match="cloud role"):
+        steps(server, "--executor", masters=PEERS[:1])
