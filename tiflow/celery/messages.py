@@ -12,8 +12,9 @@ from tiflow.spec.deployed.apps import QUEUE_LABEL as QUEUE_LABEL
 from tiflow.spec.deployed.celery_messages import digest, safe_name
 
 
-class Message(Struct, frozen=True):
-    """Jobs store this record across upgrades, so a new field needs a default."""
+class Message(Struct, frozen=True, omit_defaults=True):
+    """Jobs store this record across upgrades, so a new field needs a default. The role `caller` can set only the
+    fields that `celery_messages.check_is_data` knows, and `key` must not be one of them."""
 
     body: bytes  #: as the application's serializer has written it
     content_type: str
