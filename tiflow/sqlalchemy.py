@@ -56,8 +56,8 @@ class Outbox(BaseOutbox):
         key: A long, random secret with which rows are signed. Web servers and the deployed app need the same key.
         old_keys: Further keys whose signatures are accepted.
         name: The name of the table, with which the names of its tasks begin. Each outbox of an app needs its own.
-        data_only: Write no pickles, load none, and start only what the role `caller` may start. Set this if the web
-            servers have that role, because their key would otherwise let them run any code.
+        data_only: By default, the outbox writes no pickles, loads none, and starts only what the role `caller` may
+            start. With False, rows can hold any value, and everyone with the key can run any code in the app.
 
     Raises:
         InvalidArgument: A key is empty, or is neither a string nor bytes.
@@ -74,7 +74,7 @@ class Outbox(BaseOutbox):
         key: str | bytes,
         old_keys: Sequence[str | bytes] = (),
         name: str = DEFAULT_NAME,
-        data_only: bool = False,
+        data_only: bool | None = None,
     ) -> None:
         if isinstance(old_keys, str | bytes):  # each of its characters would be a valid key
             raise InvalidArgument("old_keys: must be a list of keys; write old_keys=[KEY]")
@@ -82,9 +82,9 @@ class Outbox(BaseOutbox):
         if not all(isinstance(one, str | bytes) and one for one in self._all_keys):
             raise InvalidArgument("key, old_keys: a key must be a non-empty string or bytes; use secrets.token_hex()")
         self._name = name
-        self._data_only = data_only
+        self._chosen_data_only = data_only
         self._engine = engine if isinstance(engine, sa.Engine) else engine.sync_engine
-        self._relay = Relay(name, self._open_table, self._keys, data_only=data_only)
+        self._relay = Relay(name, self._open_table, self._keys, lambda: self._data_only)
         self.table = sa.Table(
             name,
             metadata,
@@ -117,10 +117,9 @@ class Outbox(BaseOutbox):
         Raises:
             FailedPrecondition: TIFLOW_APP is not set.
             InvalidArgument: The call has another option, or the task has `unique` or a `keep` under one day. Or the
-                arguments do not match the function, cannot be pickled, or exceed 1 MiB. Or the session uses another
-                database than the outbox. Or the broker of a Celery task is not tiflow. With `data_only`, also if
-                an argument is not data.
-            PermissionDenied: With `data_only`, a Celery message is not plain JSON.
+                arguments do not match the function, are not data, or exceed 1 MiB. Or the session uses another
+                database than the outbox. Or the broker of a Celery task is not tiflow.
+            PermissionDenied: A Celery message is not plain JSON, and `data_only` is not False.
             TypeError: `session` is not a plain session, or `task` is not a task or a workflow.
         """
         if isinstance(session, scoped_session):

@@ -21,7 +21,7 @@ class Order(Base):
 
 engine = create_async_engine(os.environ["DATABASE_URL"])
 Session = async_sessionmaker(engine, expire_on_commit=False)
-outbox = tiflow.sqlalchemy.Outbox(engine, Base.metadata, key=os.environ["OUTBOX_KEY"], data_only=True)
+outbox = tiflow.sqlalchemy.Outbox(engine, Base.metadata, key=os.environ["OUTBOX_KEY"])
 
 
 @tiflow.task(retries=3)

@@ -9,8 +9,8 @@ the row only after the job exists. They take no locks: if both start a row, the 
 repeat. The receipt of the start does the same for a job that was deleted early. The cluster keeps neither forever, so
 a row records when it may first have become a job, and is refused if the cluster has dropped receipts of that time.
 
-Whoever has the key can make the sweeper load a pickle. An outbox that is data only therefore writes and loads none,
-and asks the masters to treat its starts as if they came from the role `caller`.
+Whoever has the key could make the sweeper load a pickle. By default, an outbox is therefore data only: it writes and
+loads no pickles, and asks the masters to treat its starts as if they came from the role `caller`.
 
     rows              the row, its signature, and the interface of a table
     writing           checks a call and turns it into a row, without a cluster

@@ -12,7 +12,7 @@ from tiflow.celery.messages import Message
 from tiflow.client.client import Client
 from tiflow.client.starting.by_name import NamedFunction
 from tiflow.outbox.rows import CELERY_TARGET, Keys, Row, StoredCall, signed
-from tiflow.outbox.writing import check_size, now_ms
+from tiflow.outbox.writing import check_size, naming_the_way_out, now_ms
 from tiflow.python import middleware, runner
 from tiflow.spec.deployed.call_options import check_data_options
 from tiflow.spec.deployed.celery_messages import check_is_data, function_name
@@ -32,8 +32,9 @@ def new_row(one: Captured, keys: Keys, *, data_only: bool = False) -> Row:
     name = function_name(one.task)
     options = middleware.added_options(name, "start", {"id": one.job_id}, ((one.message,), {}))
     if data_only:
-        check_is_data(one.message)
-        check_data_options(options)
+        with naming_the_way_out():
+            check_is_data(one.message)
+            check_data_options(options)
     call = StoredCall(CELERY_TARGET, one.message, options)
     return signed(Row(uuid.uuid4().hex, one.job_id, f"{one.broker.app}/{name}", now_ms(), call.encode()), keys)
 

@@ -32,13 +32,14 @@ _relays: "WeakSet[Relay]" = WeakSet()
 class _Waiting(NamedTuple):
     id: str
     client: "Client | None"  #: the connection that the writer had chosen, if any
+    data_only: bool  #: only the writer's thread knows the rules of its task
 
 
 class Relay:
     """The thread of one table, which exists only while there is work. Thread-safe."""
 
     def __init__(
-        self, name: str, open_table: OpenTable, keys: Callable[[], Keys], *, data_only: bool = False
+        self, name: str, open_table: OpenTable, keys: Callable[[], Keys], data_only: Callable[[], bool] = lambda: True
     ) -> None:
         self._data_only = data_only
         self._name, self._open_table, self._keys = name, open_table, keys
@@ -66,7 +67,7 @@ class Relay:
         if client is None:
             client = cast("Client | None", connections.current(is_for_call=False))
         with self._changed:
-            self._waiting.extend(_Waiting(id, client) for id in ids)
+            self._waiting.extend(_Waiting(id, client, self._data_only()) for id in ids)
             self._added += len(ids)
             self._changed.notify_all()
             if running.is_shared:
@@ -143,7 +144,7 @@ class Relay:
         if not rows:
             return
         client = page[0].client or _default_client()
-        failed = Delivery(client, self._keys(), data_only=self._data_only).deliver(table, rows)
+        failed = Delivery(client, self._keys(), data_only=page[0].data_only).deliver(table, rows)
         if failed:
             self._warn(failed[0][1])
             return
@@ -151,7 +152,6 @@ class Relay:
         if not self._has_looked_for_sweeper:
             self._has_looked_for_sweeper = True
             self._look_for_sweeper(client, rows[0].task.partition("/")[0])
-            self._warn_of_pickles(client)
 
     def _look_for_sweeper(self, client: "Client", app: str) -> None:
         """Without a sweeper, everything would seem to work until the first crash or outage."""
@@ -163,17 +163,6 @@ class Relay:
                     "define the outbox at the top level of a deployed module, and run `tiflow deploy`",
                     app,
                     name,
-                )
-
-    def _warn_of_pickles(self, client: "Client") -> None:
-        from tiflow.rpc.pending import finish
-
-        with suppress(TiflowError):
-            if not self._data_only and finish(client.services.sends_only_data()):
-                log.warning(
-                    "this process has the role caller, but it can run any code through %s, whose scheduled task "
-                    "loads pickles; make the outbox data only, and run `tiflow deploy`",
-                    self._name,
                 )
 
     def _warn(self, error: Exception) -> None:

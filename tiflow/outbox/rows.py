@@ -10,8 +10,9 @@ from typing import Any, Protocol, TypeAlias
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import InvalidArgument, PermissionDenied
 from tiflow.python.encoding import JSON
+from tiflow.spec.deployed.call_options import check_data_options
 from tiflow.spec.deployed.celery_messages import check_is_data
 from tiflow.spec.deployed.json_arguments import untyped_arguments
 
@@ -123,13 +124,15 @@ def verified_call(row: Row, keys: Keys, *, data_only: bool) -> StoredCall:
             "that wrote the row, or delete the row if it is forged"
         )
     call = msgpack.decode(b64decode(row.payload), type=StoredCall)
-    if data_only and call.target == CELERY_TARGET:
-        check_is_data(call.arguments)
-    elif data_only and not call.is_data:
-        raise InvalidArgument(
-            "the row has a pickle, which an outbox that is data only does not load; if you trust the row, deliver it "
-            "with a version of the app whose outbox is not data only"
-        )
+    try:
+        if data_only and call.target == CELERY_TARGET:
+            check_is_data(call.arguments)
+        elif data_only and not call.is_data:
+            raise InvalidArgument("the row has a pickle, which an outbox that is data only does not load")
+        if data_only:
+            check_data_options(call.options)
+    except (InvalidArgument, PermissionDenied) as error:  # the remedy comes first, because a row's error is cut
+        raise type(error)(f"if you trust all rows, retry with allow_pickles=true: {error}") from None
     return call
 
 

@@ -15,10 +15,13 @@ from msgspec.structs import replace
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, escape
 from tiflow.outbox.rows import PAGE_ROWS, Keys, OpenTable, Row, Table
 from tiflow.outbox.writing import KEEP_MS_MIN, default_keep_ms, now_ms
+from tiflow.python import running
 from tiflow.python.runner import Function
+from tiflow.sdk.current import current
 from tiflow.sdk.task import task
-from tiflow.spec.deployed.apps import OUTBOX_SWEEP
+from tiflow.spec.deployed.apps import OUTBOX_RETRY, OUTBOX_SWEEP
 from tiflow.spec.failures import describe
+from tiflow.spec.model import DATA_OUTBOXES
 
 if TYPE_CHECKING:
     from tiflow.outbox.delivery import Delivery
@@ -36,7 +39,12 @@ class BaseOutbox:
     """What the outboxes of all libraries share. A deploy finds each instance that is a global of a module."""
 
     _name: str  #: the name of the table, with which the names of the tasks begin
-    _data_only = False  #: see `Delivery.data_only`
+    _chosen_data_only: bool | None = None
+
+    @property
+    def _data_only(self) -> bool:
+        """See `Delivery.data_only`. The default depends on the running task, so it is not known at the import."""
+        return running.follows(DATA_OUTBOXES) if self._chosen_data_only is None else self._chosen_data_only
 
     def _keys(self) -> Keys:
         raise NotImplementedError
@@ -47,17 +55,20 @@ class BaseOutbox:
 
     def _sweep(self) -> int:
         """Start the calls that are left in the outbox."""
-        return self._deliver_due(now_ms(), allow_old=False)
+        return self._deliver_due(now_ms(), allow_old=False, data_only=self._data_only)
 
-    def _retry(self, allow_old: bool = False) -> int:
+    def _retry(self, allow_old: bool = False, allow_pickles: bool = False) -> int:
         """Try all rows of the outbox now, including refused rows, and return how many were delivered."""
-        return self._deliver_due(_END_OF_TIME_MS, allow_old=allow_old)
+        # The role `caller` cannot start this task, but it can write a new row and retry the job of a submitter.
+        is_trusted = allow_pickles and (running.task_spec is None or current().attempt == 1)
+        data_only = self._data_only and not is_trusted
+        return self._deliver_due(_END_OF_TIME_MS, allow_old=allow_old, data_only=data_only)
 
-    def _deliver_due(self, due_at_ms: int, *, allow_old: bool) -> int:
+    def _deliver_due(self, due_at_ms: int, *, allow_old: bool, data_only: bool) -> int:
         from tiflow.client.connect import current_client
         from tiflow.outbox.delivery import Delivery
 
-        sweep = _Sweep(Delivery(current_client(), self._keys(), allow_old, self._data_only), due_at_ms)
+        sweep = _Sweep(Delivery(current_client(), self._keys(), allow_old, data_only), due_at_ms)
         problems = []
         for open_table in self._tables():
             try:
@@ -145,7 +156,7 @@ def tasks_to_deploy() -> Iterator[Function]:
     options: dict[str, Any] = dict.fromkeys(("retries", "heartbeat", "deadline", "expires", "on_success"))
     options |= {"priority": 100, "timeout": "15m", "warn_after": None}
     for outbox, path in paths.items():
-        yield task(f"{path}._retry", name=f"{outbox._name}_retry", **options)
+        yield task(path + OUTBOX_RETRY, name=f"{outbox._name}_retry", **options)
         yield task(
             path + OUTBOX_SWEEP,
             name=sweep_name(outbox._name),

@@ -1,13 +1,14 @@
 """Turns a call into a row. This needs no cluster, and raises mistakes while they still roll the transaction back."""
 
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from msgspec import msgpack
 
 from tiflow.base.text import show
-from tiflow.errors import FailedPrecondition, InvalidArgument
+from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from tiflow.outbox.rows import Keys, Row, StoredCall, signed
 from tiflow.python import middleware, runner
 from tiflow.python.encoding import JSON
@@ -120,8 +121,11 @@ def new_row(
     if delay_ms:
         start_at_ms = written_at_ms + delay_ms
     if data_only:
-        check_data_options(options)
-    encoded = _as_data(task, arguments) if data_only else _pickled(task, arguments)
+        with naming_the_way_out():
+            check_data_options(options)
+            encoded = _as_data(task, arguments)
+    else:
+        encoded = _pickled(task, arguments)
     call = StoredCall(target, encoded, options, start_at_ms, option_of(task, "keep"), data_only)
     if is_eager():
         eager_tasks[id] = task
@@ -138,6 +142,17 @@ def _app_of(task: Function) -> str:
         f"the outbox cannot start {task.__name__}, because {APP_VARIABLE} is not set; run `tiflow deploy`, and set "
         f"{APP_VARIABLE} to the `app` in pyproject.toml. In tests, use tiflow.testing.eager"
     )
+
+
+@contextmanager
+def naming_the_way_out() -> Iterator[None]:
+    try:
+        yield
+    except (InvalidArgument, PermissionDenied) as error:
+        raise type(error)(
+            f"{error}. If everyone with the outbox's key may run code in the app, you can instead set "
+            "data_only=False, or in Django install tiflow.django.outbox.apps.WithPickles"
+        ) from None
 
 
 def _as_data(task: Function, arguments: runner.Arguments) -> bytes:

@@ -9,7 +9,7 @@ DATA_DIR.mkdir(parents=True, exist_ok=True)
 SECRET_KEY = "only-for-this-example"
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
 ROOT_URLCONF = "mysite.urls"
-INSTALLED_APPS = ["django_tasks", "tiflow.django.outbox.apps.DataOnly", "shop"]
+INSTALLED_APPS = ["django_tasks", "tiflow.django.outbox", "shop"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {
     "default": {

@@ -33,7 +33,7 @@ def test_the_django_backend_behaves_alike_on_a_cluster_and_in_eager_mode(cluster
     with WebApp("django-shop", cluster, tmp_path) as app:
         shutil.copy(Path(__file__).with_name("extra_tasks.py"), app.root)
         settings = app.root / "mysite/settings.py"  # these checks expect each job to exist as soon as it is enqueued
-        settings.write_text(settings.read_text().replace('"tiflow.django.outbox.apps.DataOnly", ', ""))
+        settings.write_text(settings.read_text().replace('"tiflow.django.outbox", ', ""))
         project = app.root / "pyproject.toml"
         project.write_text(project.read_text().replace('"shop.tasks"', '"shop.tasks", "extra_tasks"'))
         app.python("manage.py", "migrate")

@@ -215,7 +215,7 @@ def check_that_a_result_can_be_read_while_its_call_is_in_the_outbox():
 
 def check_that_the_label_of_a_row_imports_nothing_if_the_outbox_is_data_only():
     missing = import_module(f"{tasks.__name__}.exceptions").TaskResultDoesNotExist
-    with with_outbox("default") as outbox, mock.patch.object(outbox, "_data_only", True), transaction.atomic():
+    with with_outbox("default"), transaction.atomic():
         honest = describe.enqueue()
         with mock.patch.object(type(describe), "module_path", "this.zen"):
             forged = describe.enqueue()
@@ -230,7 +230,9 @@ def check_that_a_row_holds_the_options_of_its_queue():
     video = {"selectors": ["gpu"], "limit": tiflow.Limit("video", concurrency=1), "retries": 1, "retry_on": OSError}
     backend = settings.TASKS["default"] | {"OPTIONS": {"queues": {"video": video}}}
     with with_outbox("default") as outbox, override_settings(TASKS={"default": backend}):
-        with transaction.atomic():
+        with pytest.raises(tiflow.errors.PermissionDenied, match="WithPickles"):
+            describe.using(queue_name="video").enqueue()
+        with mock.patch.object(outbox, "_chosen_data_only", False), transaction.atomic():
             result = describe.using(queue_name="video").enqueue()
             options, _ = outbox.find(result.id)
         assert options["selectors"] == ["gpu"]

@@ -16,6 +16,8 @@ import tiflow
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.outbox.relay import Relay
 from tiflow.outbox.sweeper import OutboxError
+from tiflow.python import running
+from tiflow.spec.model import DATA_OUTBOXES, Python, TaskSpec
 from tiflow.sqlalchemy import Outbox
 from tiflow.testing import eager
 
@@ -84,17 +86,28 @@ def note_order(order: Order):
     started.append(order)
 
 
-def test_an_outbox_that_is_data_only_writes_and_loads_no_pickle(client, engine, outbox):
-    strict, order = Outbox(engine, sa.MetaData(), key="first", data_only=True), Order(date(2030, 1, 2))
+def test_an_outbox_writes_and_loads_no_pickle_unless_it_is_told_to(client, engine, outbox):
+    strict, order = outbox, Order(date(2030, 1, 2))
     for value, error in [((1, 2), "the type tuple"), (order, "only if a type hint names it")]:
-        with pytest.raises(InvalidArgument, match=error):
+        with pytest.raises(InvalidArgument, match=f"{error}.*data_only=False"):
             leave(strict, note, value)
     leave(strict, note_order, order)
-    leave(outbox, note, "pickled")
+    leave(Outbox(engine, sa.MetaData(), key="first", data_only=False), note, "pickled")
 
-    with pytest.raises(OutboxError, match=r"refused rows: 1 .*the row has a pickle"):
-        strict._sweep()
+    for deliver in (strict._sweep, strict._retry):
+        with pytest.raises(OutboxError, match=r"refused rows: 1 .*allow_pickles=true: the row has a pickle"):
+            deliver()
     assert started == [order]
+    assert strict._retry(allow_pickles=True) == 1
+    assert started == [order, "pickled"]
+
+
+def test_the_outbox_of_a_stored_version_still_holds_pickles(client, outbox, monkeypatch):
+    monkeypatch.setattr(running, "task_spec", TaskSpec(Python("shop:place_order", rules=DATA_OUTBOXES - 1)))
+
+    leave(outbox, note, (1, 2))
+
+    assert (outbox._sweep(), started) == (1, [(1, 2)])
 
 
 def test_only_committed_calls_start(client, engine, outbox):
@@ -145,7 +158,7 @@ async def test_an_async_session_on_the_database_of_a_test(client, outbox):
         (note.options(labels={"no spaces": ""}), [1], "labels"),
         (tiflow.command(["true"]), [], "is a command"),
         (note, [], "value"),
-        (note, [lambda: 0], "lambda"),
+        (note, [lambda: 0], "function cannot be sent as data"),
         (note, [bytes(1 << 20)], "at most 1 MiB"),
     ],
 )

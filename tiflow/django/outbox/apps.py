@@ -7,7 +7,7 @@ from django.core import checks
 
 class OutboxConfig(AppConfig):  # type: ignore[misc]
     default = True
-    data_only = False
+    data_only: bool | None = None  #: see `BaseOutbox._data_only`
     name = "tiflow.django.outbox"
     label = "tiflow_outbox"
     verbose_name = "tiflow outbox"
@@ -25,13 +25,17 @@ class OutboxConfig(AppConfig):  # type: ignore[misc]
 
 
 class DataOnly(OutboxConfig):
-    """An outbox that writes no pickles and loads none, for web servers with the role `caller`.
-
-    This is a class and not a setting, because an older release would ignore a setting, and load pickles.
-    """
+    """Like the default, but also in stored versions whose rules would allow pickles."""
 
     default = False
     data_only = True
+
+
+class WithPickles(OutboxConfig):
+    """An outbox whose rows can hold any value. Everyone who has SECRET_KEY can then run any code in the app."""
+
+    default = False
+    data_only = False
 
 
 def _has_celery() -> bool:

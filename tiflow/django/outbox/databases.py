@@ -28,7 +28,7 @@ class DjangoOutbox(BaseOutbox):
 
     def __init__(self) -> None:
         self._relays: dict[str, Relay] = {}
-        self._data_only = apps.get_app_config("tiflow_outbox").data_only
+        self._chosen_data_only = apps.get_app_config("tiflow_outbox").data_only
 
     def find_obstacle(self, connection: Any, task: Function, queue_options: Collection[str]) -> str:
         """Return why a call cannot be written in the transaction of a connection, or "" if it can."""
@@ -69,7 +69,7 @@ class DjangoOutbox(BaseOutbox):
             deliver_eagerly(_Table(alias), [id], self._keys())
             return
         if alias not in self._relays:
-            relay = Relay(self._name, partial(_open_table, alias), self._keys, data_only=self._data_only)
+            relay = Relay(self._name, partial(_open_table, alias), self._keys, lambda: self._data_only)
             self._relays.setdefault(alias, relay)
         self._relays[alias].add([id], client)
 

@@ -29,7 +29,7 @@ from tiflow.spec.rules import Length, OneOf
 #: The stored name of the function that checks a new version. Its code is in `tiflow.exec.worker.discovery`.
 DESCRIBE_APP = "tiflow.python.discovery:describe_app"
 TRY_VERSION = "tiflow.builtin:try_version"  #: the function of a trial; see `tiflow.exec.run.version_trials`
-OUTBOX_SWEEP = "._sweep"  #: follows the path of an outbox in the target of its scheduled task
+OUTBOX_SWEEP, OUTBOX_RETRY = "._sweep", "._retry"  #: follow the path of an outbox in the targets of its tasks
 APP_VARIABLE = "TIFLOW_APP"  #: if it is set, `start` calls the functions of this app by name
 BROKER_VARIABLE = "CELERY_BROKER_URL"  #: without it, the settings of many Celery applications run tasks eagerly
 ID_LABEL, QUEUE_LABEL = "celery-id", "celery-queue"  #: the labels of the job that runs a Celery message

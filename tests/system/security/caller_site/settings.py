@@ -4,7 +4,7 @@ DATA = os.environ["DATA"]
 SECRET_KEY = "for tests"
 ALLOWED_HOSTS = ["*"]
 ROOT_URLCONF = "web"
-INSTALLED_APPS = ["django_tasks", "tiflow.django.outbox.apps.DataOnly"]
+INSTALLED_APPS = ["django_tasks", "tiflow.django.outbox"]
 TASKS = {"default": {"BACKEND": "tiflow.django.Backend"}}
 DATABASES = {
     "default": {
