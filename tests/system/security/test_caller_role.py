@@ -24,14 +24,17 @@ from tests.support import code_attacks, foreign_objects
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.code_attacks import Payloads, message
 from tests.support.rest import Http
-from tiflow.errors import InvalidArgument
+from tiflow.celery.messages import Message
+from tiflow.errors import AlreadyExists, InvalidArgument, PermissionDenied
 from tiflow.outbox.rows import CELERY_TARGET, Row, StoredCall, signed
 from tiflow.python.encoding import plain_arguments
+from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.rpc.api.arguments import EncodedArguments, JsonArguments
 from tiflow.rpc.api.bulk import BulkSignal, ChangeJobs
 from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.api.starts import StartCall, StartJobs, SubmitJob
 from tiflow.rpc.api.workflows import SendSignal
+from tiflow.spec.idempotency_keys import keyed_token
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 from tiflow.views.job_filter import JobFilter
 
@@ -173,6 +176,92 @@ def test_the_preview_of_a_call_cannot_be_forged(site: Site):
 
     site.client.services.masters.call(forged)
     assert site.client.job("forged").info().arguments == "value=1000000"
+
+
+@pytest.mark.parametrize("is_map", [False, True])
+def test_a_false_digest_makes_no_call_join_the_job_of_a_caller(site: Site, is_map: bool):
+    job_id = f"digest-{is_map}"
+    call = call_of("echo", "forged", new_id=job_id, token=job_id, is_id_generated=False)
+    digest = exact_digest(("map", (["honest"],), {}) if is_map else (("honest",), {}))
+    forged = replace(call.arguments, digest=digest, map_count=1 if is_map else None)
+    site.client.services.masters.call(replace(call, arguments=forged))
+
+    for client in (site.admin, site.client):
+        echo = client.function("site/echo").options(id=job_id)
+        with pytest.raises(AlreadyExists, match="different arguments"):
+            echo.start_map(["honest"]) if is_map else echo.start("honest")
+
+
+@pytest.mark.parametrize("value", [None, 1.5, b"\xff", list(range(3_000)), {"a": [True], "b": "é"}], ids=type)
+def test_equal_calls_of_a_caller_and_a_submitter_join(site: Site, value: Any):
+    reordered = dict(reversed(value.items())) if isinstance(value, dict) else value
+    for first, second in ((site.client, site.admin), (site.admin, site.client), (site.client, site.client)):
+        job = first.function("site/echo").options(id=uuid4().hex[:10]).start(value=value)
+
+        assert second.function("site/echo").options(id=job.id).start(value=reordered).uid == job.uid
+
+
+def test_a_string_does_not_pass_for_a_number(site: Site):
+    http, path = Http(site.cluster.http_addresses["m1"], token=site.token), "apps/site/functions/echo/start"
+
+    answers = [http.send("POST", path, {"args": [one], "options": {"id": "n"}}) for one in ("Decimal('1.5')", 1.5)]
+
+    assert [status // 100 for status, _ in answers] == [2, 4]
+    assert "different arguments" in answers[1][1]["message"]
+
+
+def test_a_job_with_replaced_arguments_answers_only_a_repeat_of_its_start(site: Site):
+    queued = site.client.function("site/echo").options(unique="replaced", if_exists="queue", delay="1h")
+    job = queued.options(id="replaced").start("honest")
+    assert queued.start("forged").uid == job.uid
+
+    assert queued.options(id="replaced").start("honest").uid == job.uid
+    with pytest.raises(AlreadyExists, match="different arguments"):
+        site.admin.function("site/echo").options(id="replaced").start("honest")
+    job.cancel()
+
+
+def test_a_caller_cannot_answer_the_idempotency_key_of_somebody_else(site: Site):
+    token = keyed_token(uuid4().hex, 1)  # what the REST API derives from a key, a sender and the content
+
+    def start(client: Any, value: str) -> int:
+        return client.services.masters.call(call_of("echo", value, new_id=f"keyed-{value}", token=token)).uid
+
+    assert start(site.client, "forged") == start(site.client, "forged") != start(site.admin, "honest")
+
+
+def test_a_celery_message_of_a_caller_cannot_take_over_an_idempotency_key(site: Site):
+    honest = Message.decode(message([[1, "harmless"], {}, {}]))
+    site.client.function("site/note").start(honest.encode()).wait()
+
+    with pytest.raises(InvalidArgument, match="not a Celery message"):
+        site.client.function("site/note").start(replace(honest, key="0" * 32).encode())
+
+
+def test_only_a_submitter_makes_the_outbox_load_a_pickle(site: Site):
+    marker, retry = site.data / "trusted", "site/tiflow_outbox_retry"
+
+    def write(id: str, call: StoredCall) -> None:
+        row = signed(Row(id, id, "site/echo", call_of("").token_at_ms, call.encode()), ["for tests"])
+        with closing(sqlite3.connect(site.data / "db", timeout=60)) as database, database:
+            database.execute("DELETE FROM tiflow_outbox")
+            names, marks = ", ".join(Row.__struct_fields__), ", ".join("?" * len(astuple(row)))
+            database.execute(f"INSERT INTO tiflow_outbox ({names}) VALUES ({marks})", astuple(row))
+
+    write("broken", StoredCall("", b"no pickle", {}))
+    failed = site.admin.function(retry).start(allow_pickles=True)
+    assert failed.wait().state == "failed"
+    write("pickled", StoredCall("", Payloads(marker).pickle, {}))
+
+    with pytest.raises(PermissionDenied, match="retries an outbox"):
+        site.client.function(retry).start(allow_pickles=True)
+    site.client.job(failed.id).retry()
+    assert (site.admin.job(failed.id).wait().state, marker.exists()) == ("failed", False)
+
+    site.admin.function(retry).start(allow_pickles=True).wait()
+    assert marker.exists()
+    with closing(sqlite3.connect(site.data / "db", timeout=60)) as database, database:
+        database.execute("DELETE FROM tiflow_outbox")
 
 
 def attacks(payloads: Payloads, workflow_id: str) -> Iterator[Any]:

@@ -1,8 +1,8 @@
 """Admits only data: the calls and the signals of the role `caller`, and the calls of an outbox that is data only.
 
 Each check names what it accepts, and refuses everything else. Nothing that a worker or a client will decode is taken
-on trust. The keys of limits and the previews are derived again, so that a sender can neither evade a limit nor show
-an approver other arguments than the call has.
+on trust. The keys of limits, the previews and the digest are derived again, so that a sender cannot evade a limit,
+show an approver other arguments than the call has, or make another call join its job.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,16 +17,25 @@ from tiflow.master.translation import payloads
 from tiflow.master.translation.cache import Cache
 from tiflow.python import previews
 from tiflow.python.encoding import ARGUMENTS, JSON, is_plain, json_text_of
+from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.rpc.api.arguments import JSON_ARGUMENTS_BYTES_MAX, EncodedArguments, JsonArguments
 from tiflow.rpc.api.starts import StartCall
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
-from tiflow.security.principal import CALLER
+from tiflow.security.principal import CALLER, SUBMITTER
 from tiflow.spec import names
 from tiflow.spec.deployed import celery_messages
+from tiflow.spec.deployed.apps import OUTBOX_RETRY
 from tiflow.spec.deployed.call_options import argument_keys, check_data_options
 from tiflow.spec.deployed.celery_messages import Catalog
-from tiflow.spec.deployed.json_arguments import convert_arguments, load_data, parse_arguments, parse_json
+from tiflow.spec.deployed.json_arguments import (
+    TooCostly,
+    convert_arguments,
+    json_digest,
+    load_data,
+    parse_arguments,
+    parse_json,
+)
 from tiflow.spec.option_kinds import DATA_OPTIONS, KINDS, Table
 
 _Call = tuple[list[Any], dict[str, Any]]
@@ -45,7 +54,10 @@ def checked_call(state: State, template: Template, request: StartCall, steps_max
     name = names.bare(template.name)
     if not template.version:
         raise PermissionDenied(f"function = {name[:200]}: is not deployed; deploy it, and start APP/FUNCTION")
-    module = payloads.function_of(template).target.partition(":")[0]
+    target = payloads.function_of(template).target
+    module = target.partition(":")[0]
+    if target.endswith(OUTBOX_RETRY):  # it can load the pickles of an outbox
+        raise PermissionDenied(f"function = {name}: retries an outbox; use a token with the role {SUBMITTER}")
     if module == celery_messages.CELERY_MODULE and not name.endswith(f"/{celery_messages.REVOKE}"):
         return _checked_message(state, template, request, steps_max)
     if module != celery_messages.CELERY_MODULE and module.partition(".")[0] == "tiflow":
@@ -54,7 +66,7 @@ def checked_call(state: State, template: Template, request: StartCall, steps_max
     _check_options(request.options)
     if isinstance(request.arguments, JsonArguments):  # the leader builds the item itself
         return request
-    arguments, _ = _checked_arguments(template, request.arguments, steps_max)
+    arguments, _ = _checked_arguments(template, request, request.arguments, steps_max)
     return replace(request, arguments=arguments)
 
 
@@ -82,20 +94,34 @@ def _check_options(options: Mapping[str, Any]) -> None:
 
 
 def _checked_arguments(
-    template: Template, given: EncodedArguments, steps_max: int
+    template: Template, request: StartCall, given: EncodedArguments, steps_max: int
 ) -> tuple[EncodedArguments, list[_Call]]:
-    """Check that arguments are only data. Return them with recomputed keys and previews, and the decoded calls."""
+    """Check that arguments are only data. Return them with their derived fields, and the decoded calls."""
     # Fields that are not copied here must have their defaults.
     checked = EncodedArguments(given.items, given.positional, given.keywords, map_count=given.map_count)
-    checked = replace(checked, digest=given.digest)
-    if replace(given, keys=(), texts=()) != checked:
+    if replace(given, keys=(), texts=(), digest=0) != checked:
         raise _not_data("arguments", "an upload, a job or a pickle")
     calls = list(_calls_in(template, given, steps_max))
     columns = zip(*([*args, *kwargs.values()] for args, kwargs in calls), strict=True)
     checked = replace(checked, keys=argument_keys(columns))
     if given.map_count is None:
         checked = replace(checked, texts=previews.describe_arguments(*calls[0]))
+        if not request.is_id_generated:  # a map is compared by its bytes
+            checked = replace(checked, digest=_digest_of(given, calls[0], steps_max))
     return checked, calls
+
+
+def _digest_of(given: EncodedArguments, call: _Call, steps_max: int) -> int:
+    """Return the digest that an honest sender computes for a checked call. Raises TooCostly."""
+    (item,) = (item for block in given.items for item in msgpack.decode(block))
+    if isinstance(item, msgpack.Ext) and item.code == JSON:
+        return json_digest(_json_in(item, "arguments"))
+    if has_more_values(msgpack.encode(call), steps_max + 3):  # the call adds up to three containers
+        raise TooCostly("arguments: have too many values; pass a URL instead")
+    value = tuple(call[0]), call[1]
+    digest = exact_digest(value)
+    # A stored job may have the digest of Python 3.14's pickles, which a client tries after a refusal.
+    return given.digest if given.digest == digest or given.digest == exact_digest(value, 14) else digest
 
 
 def _calls_in(template: Template, given: EncodedArguments, steps_max: int) -> Iterator[_Call]:
@@ -197,7 +223,7 @@ def _checked_message(state: State, template: Template, request: StartCall, steps
     given = request.arguments
     if not isinstance(given, EncodedArguments) or given.map_count is not None:
         raise PermissionDenied(_ONLY_MESSAGES)
-    arguments, calls = _checked_arguments(template, given, steps_max)
+    arguments, calls = _checked_arguments(template, request, given, steps_max)
     match calls:
         case [([bytes() as message], kwargs)] if not kwargs:
             task, queue = celery_messages.check_is_data(message)

@@ -7,7 +7,7 @@ has its default. `tiflow.master.admission.data_calls` checks the contents of cal
 from functools import cache
 from typing import Any
 
-from msgspec.structs import fields
+from msgspec.structs import fields, replace
 
 from tiflow.errors import PermissionDenied
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview
@@ -16,8 +16,11 @@ from tiflow.rpc.api.jobs import CancelJob, RerunLost, RunNowJob
 from tiflow.rpc.api.repairs import RetryJob
 from tiflow.rpc.api.starts import StartCall
 from tiflow.rpc.api.workflows import SendSignal, WatchReply
+from tiflow.sched.state.state import State
 from tiflow.security.principal import CALLER, SUBMITTER, VIEWER, Principal
 from tiflow.security.rights import refusal_for_caller
+from tiflow.spec import names
+from tiflow.spec.idempotency_keys import derive_key
 
 #: `authorization.with_allowed_waiter` removes the `waiter` of this role
 FIELDS: dict[type, str] = {
@@ -50,6 +53,16 @@ def check_request(principal: Principal, request: Any) -> None:
         raise PermissionDenied(
             f"action = {request.action}: not allowed for the role {CALLER}; use a token with the role {SUBMITTER}"
         )
+
+
+def with_own_token(state: State, principal: Principal, request: StartCall) -> StartCall:
+    """Tie the token of a start with an `Idempotency-Key` to its sender. Such tokens can be guessed, so a caller could
+    otherwise leave a receipt that answers somebody else's request with its own job."""
+    key, mark, digest = request.token.partition("=")
+    has_receipt = names.key_of(names.project_in(request.new_id), key) in state.receipts
+    if not mark or has_receipt or state.cluster_row.format < 5:  # a repeat must find what earlier masters have stored
+        return request
+    return replace(request, token=f"{derive_key(key, principal.name, *principal.projects)}={digest}")
 
 
 @cache

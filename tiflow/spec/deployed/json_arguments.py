@@ -180,7 +180,15 @@ def parse_arguments(text: bytes) -> tuple[list[Any], dict[str, Any]]:
 
 def json_digest(text: bytes) -> int:
     """Return `EncodedArguments.digest` for JSON. Spaces and key order do not count. Raises InvalidArgument."""
-    canonical = json.dumps(parse_json(text), sort_keys=True, default=repr)
+    value, fractions = parse_json(text), list[str]()
+
+    def as_text(fraction: Decimal) -> str:
+        fractions.append(repr(fraction))
+        return fractions[-1]
+
+    canonical = json.dumps(value, sort_keys=True, default=as_text)
+    if canonical.count("Decimal('") > len(fractions):  # a string must not get the digest of a number
+        canonical = f"exactly {value!a}"
     return int.from_bytes(sha256(canonical.encode()).digest()[:8]) >> 1
 
 

@@ -1,6 +1,7 @@
 """With `if_exists="queue"`, the job that waits takes the arguments of the newest call.
 
-The job keeps its id, its times, its options and its digest, by which a repeat of its own start still finds it.
+The job keeps its id, its times and its options. Its digest becomes negative, so that a repeat of its own start still
+finds it, but a call without its `unique` key does not.
 """
 
 from operator import attrgetter
@@ -49,6 +50,7 @@ def update(state: State, job: Call, request: CallRequest, level: Level, *, has_i
         limit_keys=request.limit_keys,
         blobs=request.blobs,
         author=lesser_author(job.request.author, request.author),
+        digest=-abs(job.request.digest) if state.cluster_row.format >= 5 else job.request.digest,
     )
     updated = replace(job, request=newest, request_bytes=len(msgpack.encode(newest)))
     options = options_of(state, job)

@@ -73,6 +73,8 @@ def is_same_call(old: CallRequest, new: CallRequest) -> bool:
     """Whether a request that has a digest repeats the call of an existing job."""
     if old.function != new.function:
         return False
+    if old.digest < 0:  # another call has replaced its arguments. The metadata database may have erased its key
+        return -old.digest == new.digest and bool(new.unique) and old.unique in ("", new.unique)
     # A stored job that a workflow has started may have no digest. Only its encoding can be compared then.
     return old.digest == new.digest or (old.is_replayed and old.arguments == new.arguments)
 
