@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from tiflow.base import bitsets
 from tiflow.errors import NotLeader, OutcomeUnknown, Throttled, Unauthenticated, Unavailable
+from tiflow.master.auth import token_logins
 from tiflow.master.auth.identity import MasterIdentity
 from tiflow.master.translation.locations import location_of
 from tiflow.sched.actions.authors import author_of
@@ -76,6 +77,7 @@ class Authenticator:
         self._known: dict[str, Principal] = {}  #: by the header of a token that was accepted
         self._streams: dict[Principal, set[asyncio.Timeout]] = {}
         self._questions = 0
+        self.logins = token_logins.TokenLogins(machine, wall_ms)
         #: By id, when a token that can expire was last sent to this master, or had an open stream.
         self.used_at_ms: dict[str, int] = {}
 
@@ -138,14 +140,16 @@ class Authenticator:
         if claim := task_tokens_and_tickets.claim_of(text):
             return self._by_task_token(text, *claim)
         id, digest = tokens.parse(text)
-        token = self.tokens.get(id)
+        login = self.logins.get(id)
+        token = self.tokens.get(login.token_id if login else id)
         if id and token is None:
             return None
-        if token is None or not hmac.compare_digest(token.digest, digest):
+        if token and login:
+            digest = token_logins.bound_digest(digest, token.digest)
+        if token is None or not hmac.compare_digest((login or token).digest, digest):
             raise wrong_token()
-        return self.check(
-            Principal(USER, token.name, token.role, token.projects, "token", id, 0, token.expires_at_ms)
-        )
+        principal = Principal(USER, token.name, token.role, token.projects, "token", token.id, 0, token.expires_at_ms)
+        return self.check(token_logins.principal_of(login, principal) if login else principal)
 
     def check(self, principal: Principal) -> Principal:
         """Return the principal if its token or certificate is still valid. Raises Unauthenticated.
@@ -250,6 +254,8 @@ class Authenticator:
             return ""
         if principal.kind == TASK:
             return "" if self._task_runs(principal) else _TASK_ENDED
+        if proof == "token" and principal.key_id and self.logins.has_ended(principal):
+            return token_logins.ENDED
         if principal.expires_at_ms and proof != RENEWAL:
             now_ms = self._wall_ms()
             if proof == "token":

@@ -1,6 +1,6 @@
 """The rows with which the masters authenticate callers, and the secrets of jobs. Times are wall clock."""
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, ClassVar, Literal, TypeAlias
 
 from tiflow.spec.model import DEFAULT_PROJECT, Millis
 from tiflow.spec.record import Record, Since
@@ -37,6 +37,17 @@ class AccessToken(Record, frozen=True):
     def is_login(self) -> bool:
         """Whether the token comes from single sign-on, so that its owner replaces it by logging in again."""
         return self.by in (BY_LOGIN, BY_COMMAND_LINE)
+
+
+class TokenLogin(Record, frozen=True):
+    """A dashboard session that a token has started. Its rights are the current rights of that token."""
+
+    since: ClassVar[int] = 5
+    id: str
+    digest: bytes  #: see `tiflow.master.auth.token_logins.bound_digest`
+    token_id: str
+    expires_at_ms: Millis
+    revision: int = 0  #: the revision that has added it; 0 if it exists only in the memory of one master
 
 
 class RevokedName(Record, frozen=True):

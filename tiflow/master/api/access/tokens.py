@@ -9,11 +9,13 @@ from tiflow.daemon.pacing import in_slices
 from tiflow.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.api.cluster.masters import MasterService
 from tiflow.master.auth.authentication import wrong_token
+from tiflow.master.auth.token_logins import SESSION_MS
 from tiflow.master.context import Context
 from tiflow.master.replica.disk_reserve import ends_work
 from tiflow.rpc.api.access import (
     AddCommandLineToken,
     AddLogin,
+    AddTokenLogin,
     Authenticate,
     CreateToken,
     EndLogin,
@@ -24,7 +26,7 @@ from tiflow.rpc.api.access import (
     ShareToken,
 )
 from tiflow.sched.actions.admin import logins, tokens
-from tiflow.sched.state.access import AccessToken
+from tiflow.sched.state.access import AccessToken, TokenLogin
 from tiflow.sched.state.state import State
 from tiflow.security.principal import ADMIN, JOIN, METRICS, ROLES, Caller, Principal, check_role
 from tiflow.security.tokens import TokenInfo
@@ -88,6 +90,10 @@ class TokenService:
             authority=self._identity.authority_digest(),
         )
         return self._info(await self._proposer.propose(logins.add_login, token))
+
+    async def add_token_login(self, request: AddTokenLogin, caller: Caller) -> None:
+        login = TokenLogin(request.id, request.digest, request.token_id, self._proposer.wall_ms() + SESSION_MS)
+        await self._proposer.propose(logins.add_token_login, login)
 
     async def add_command_line_token(self, request: AddCommandLineToken, caller: Caller) -> TokenInfo:
         token = await self._proposer.propose(
