@@ -43,7 +43,7 @@ class Principal(Struct, frozen=True, cache_hash=True):
     #: time just after the last revocation
     issued_at_ms: int = 0
     expires_at_ms: int = 0  #: time at which the credentials expire; 0 means never
-    key_id: str = ""  #: digest of the public key in the certificate
+    key_id: str = ""  #: digest of the public key in the certificate, or the id of a dashboard login with a token
     joined_with: str = ""  #: id of the join token from which an executor's certificate has come; "" if unknown
     #: time at which an executor was bound to its projects. It does not get a project that was deleted since
     bound_at_ms: int = 0

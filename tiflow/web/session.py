@@ -1,4 +1,4 @@
-"""The dashboard session: a token split into two halves, so that any master accepts it and no master has to store it.
+"""The dashboard session: a token, which the login creates, split into two halves.
 
 Browsers send a cookie to all ports of a host, including servers that other users run. The cookie therefore contains
 the token only in encrypted form. The page keeps the key in its local storage, which is separate for each port, and
@@ -14,22 +14,30 @@ from starlette.requests import HTTPConnection, Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from tiflow.errors import InvalidArgument
+from tiflow.errors import TiflowError
 from tiflow.security import tokens
 from tiflow.web.errors import error_response
 
 _KEY = re.compile(rb"(?:^|&)session_key=([0-9a-f]{64})$")
 
 
-def session_routes(on_logout: Callable[[Request], Awaitable[None]]) -> list[Route]:
+def session_routes(
+    on_login: Callable[[Request, str], Awaitable[str]], on_logout: Callable[[Request], Awaitable[None]]
+) -> list[Route]:
     """Return the login and logout routes. They are next to the page, so the cookie's default path works behind
-    proxies."""
+    proxies. `on_login` exchanges a token, which the gate has checked, for the token of a session."""
+
+    async def log_in(request: Request) -> Response:
+        try:
+            return start_session(request, await on_login(request, tokens.checked(_bearer(request), "Authorization")))
+        except TiflowError as error:
+            return error_response(error)
 
     async def log_out(request: Request) -> Response:
         await on_logout(request)
         return _with_cookie(JSONResponse({}), request, "")
 
-    return [Route("/login", _log_in, methods=["POST"]), Route("/logout", log_out, methods=["POST"])]
+    return [Route("/login", log_in, methods=["POST"]), Route("/logout", log_out, methods=["POST"])]
 
 
 def take_token(request: HTTPConnection) -> str:
@@ -44,15 +52,6 @@ def take_token(request: HTTPConnection) -> str:
     except ValueError:
         sealed = b""
     return _bearer(request) or _crypt(sealed, key[1]).decode(errors="replace")
-
-
-async def _log_in(request: Request) -> Response:
-    """Start a session. The gate has already checked the token."""
-    try:
-        token = tokens.checked(_bearer(request), "Authorization")
-    except InvalidArgument as error:
-        return error_response(error)
-    return start_session(request, token)
 
 
 def start_session(request: Request, token: str) -> Response:

@@ -1,4 +1,7 @@
-"""A login link never replaces a working session without asking."""
+"""A login link never replaces a working session without asking, and a logout ends the session."""
+
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 from playwright.sync_api import expect
@@ -54,3 +57,18 @@ def test_a_link_keeps_a_session_that_it_cannot_check(visit, cluster: Cluster, ht
 
     person.page.reload()
     is_logged_in(person, "admin")
+
+
+def test_logging_out_ends_a_copy_of_the_session(visit, http: Http):
+    person = visit(http)
+    with person.page.expect_request("**/whoami?*session_key=*") as sent:
+        person.page.reload()
+    copy = Request(sent.value.url, headers={"cookie": sent.value.all_headers()["cookie"]})
+    build_opener(ProxyHandler({})).open(copy, timeout=30).close()
+
+    person.chooses("Log out")
+    expect(person.page.get_by_label("Token")).to_be_visible()
+
+    with pytest.raises(HTTPError, match="401") as refusal:
+        build_opener(ProxyHandler({})).open(copy, timeout=30)
+    refusal.value.close()

@@ -123,7 +123,7 @@ NOT_SENT |= {"ExpectBlobs", "PutBlobs", "CopyBlobs", "PackResults", "ReportBlobs
 NOT_SENT |= {"RefuseLease", "GetTrial", "JoinGang", "KeepResult"}  # only executors send them
 NOT_SENT |= {"ReadResult", "GetStepValue"}  # these need a result from an executor
 NOT_SENT |= {"GetStack", "Publish", "GetCheckpoint"}  # these need a running task
-NOT_SENT |= {"AddLogin", "AddCommandLineToken", "EndLogin"}  # only masters send them, and they read no job
+NOT_SENT |= {"AddLogin", "AddTokenLogin", "AddCommandLineToken", "EndLogin"}  # only masters send them
 NOT_SENT |= {"AcknowledgeExecutor"}  # it needs a lost executor
 NOWHERE = TaskSpec(Command(("true",)), selectors=(Selector("nowhere", "exists"),))
 

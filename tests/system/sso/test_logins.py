@@ -150,7 +150,8 @@ def test_only_a_session_creates_a_token_for_commands(cluster: Cluster, tab: Tab)
         assert tab.send(tab.leader, "POST /login", authorization=f"Bearer {pasted}")[0] == 200
         assert tab.send(tab.leader, "POST /sso-token")[0] == 403
         tab.send(tab.leader, "POST /logout")
-        assert tab.whoami()[0] == 200, "a logout does not revoke a pasted token"
+        eventually(lambda: tab.whoami()[0] == 401)
+        assert tab.send(tab.leader, "GET /api/v1/whoami", authorization=f"Bearer {pasted}")[0] == 200
     with tiflow.connect(cluster.master_addrs, token=token) as client:  # the token names the CA
         assert [project.name for project in client.projects.list()] == ["shop"]
 

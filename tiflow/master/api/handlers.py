@@ -231,6 +231,7 @@ class Services:
             access.ShareToken: self.tokens.share_token,
             access.AddLogin: self.tokens.add_login,
             access.AddCommandLineToken: self.tokens.add_command_line_token,
+            access.AddTokenLogin: self.tokens.add_token_login,
             access.EndLogin: self.tokens.end_login,
             access.ListTokens: self.tokens.list_tokens,
             access.RevokeToken: self.tokens.revoke_token,

@@ -19,6 +19,7 @@ A call then goes through these steps:
 6. `audit` adds a record to the master's log for each write and each refusal, but only counts most routine calls.
 
 `sso` lets people log in to the dashboard through an OpenID Connect provider, and gives them ordinary tokens.
+`token_logins` has the sessions of people who log in with a token.
 
 `secret_store` encrypts the secrets of jobs, with keys that `secret_keys` keeps outside the Raft log. It also
 encrypts all secrets again when the key is rotated.

@@ -74,6 +74,8 @@ class GrpcGate:
         try:
             if header and (token := tokens.from_header(header)):
                 principal = await self.authenticator.authenticate(token, None, name or peer)
+                if principal.key_id:  # its logout would end neither cached rights nor tickets
+                    raise Unauthenticated("a session of the dashboard works only there; use a token")
                 self.authenticator.remember(header, principal)
             elif connected := self.connections.identify(context, metadata):
                 principal = self.authenticator.check(connected)

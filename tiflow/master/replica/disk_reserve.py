@@ -34,6 +34,7 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         cancel_and_pause.withdraw,
         open_join_window.close_joining,
         logins.add_login,  # someone must be able to log in and free the disk
+        logins.add_token_login,
         logins.end_login,
         long_leases.end_expired,
         maps.cancel_items,

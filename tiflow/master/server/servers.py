@@ -88,7 +88,7 @@ class Servers:
         routes = api_routes(self._requests, self._position)
         sso_url = self._config.dashboard_url if self._config.sso.issuer else ""
         routes += dashboard_routes(self._requests, self._config.http.cluster_name, sso_url)
-        routes += session_routes(self._sso.end_session)
+        routes += session_routes(self._sso.exchange_token, self._sso.end_session)
         routes += self._sso.routes()
         return self._serve_http(listener, routes, self._budget.http, self._own_certificate)
 

@@ -198,6 +198,16 @@ class AddLogin(Request[TokenInfo], frozen=True):
     ttl_ms: Annotated[Millis, Meta(gt=0, le=TTL_MS_MAX)]
 
 
+class AddTokenLogin(Request[None], frozen=True):
+    """Register the dashboard session of a person who has logged in with a token."""
+
+    right = MASTERS_ONLY
+    if_unanswered = SAFE
+    id: TokenId
+    digest: Digest
+    token_id: TokenId
+
+
 class AddCommandLineToken(Request[TokenInfo], frozen=True):
     """Register a token that has the name and the rights of a login."""
 
@@ -210,7 +220,7 @@ class AddCommandLineToken(Request[TokenInfo], frozen=True):
 
 
 class EndLogin(Request[None], frozen=True):
-    """Revoke the token of a login. Other tokens are left alone."""
+    """End a login. Other tokens are left alone."""
 
     right = MASTERS_ONLY
     if_unanswered = SAFE

@@ -5,7 +5,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tiflow.sched.state.access import Access, AccessToken, DeletedProject, Destination, RevokedName, Secret
+from tiflow.sched.state.access import (
+    Access,
+    AccessToken,
+    DeletedProject,
+    Destination,
+    RevokedName,
+    Secret,
+    TokenLogin,
+)
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import (
     FORMAT,
@@ -137,6 +145,7 @@ class State:
 
         self.access_rows: Table[int, Access] = self._table("access", Access, "key")
         self.tokens: Table[str, AccessToken] = self._table("tokens", AccessToken, "id")
+        self.token_logins: Table[str, TokenLogin] = self._table("token_logins", TokenLogin, "id")
         self.revoked_names: Table[str, RevokedName] = self._table("revoked_names", RevokedName, "name")
         self.deleted_projects: Table[str, DeletedProject] = self._table("deleted_projects", DeletedProject, "name")
         self.secrets: Table[str, Secret] = self._table("secrets", Secret, "name")

@@ -60,6 +60,9 @@ function Account({ name, role, projects }) {
   return html`<strong>${name}</strong> (${role}${scope})`;
 }
 
+/** A session may expire before its token, so the times do not count. */
+const accountOf = ({ name, kind, role, projects }) => JSON.stringify([name, kind, role, projects]);
+
 const SwitchAccount = ({ current, offered, onAccept }) =>
   html`<div class="sso">
     <h1>Switch accounts?</h1>
@@ -85,7 +88,7 @@ export default function Login({ cluster }) {
     const current = await whoIs();
     if (!current) return attempt(token);
     const offered = await whoIs(token);
-    if (JSON.stringify(offered) === JSON.stringify(current)) return location.reload();
+    if (accountOf(offered) === accountOf(current)) return location.reload();
     setState({ question: { current, offered, onAccept: () => attempt(token) } });
   };
   useEffect(() => {

@@ -79,6 +79,7 @@ WRITES = {
     "ResumeCluster",
     "ResumeJob",
     "AddLogin",
+    "AddTokenLogin",
     "AddCommandLineToken",
     "EndLogin",
     "ResumeSchedule",

@@ -6,7 +6,7 @@ from tests.unit.sched.support import Cluster
 from tiflow.errors import FailedPrecondition, PermissionDenied, ResourceExhausted
 from tiflow.master.auth.token_expiry import is_near_end
 from tiflow.sched.actions.admin import logins, tokens
-from tiflow.sched.state.access import AccessToken
+from tiflow.sched.state.access import AccessToken, TokenLogin
 
 HOUR_MS = 3_600_000
 
@@ -32,6 +32,17 @@ def test_a_person_has_a_limited_number_of_tokens():
     cluster.now_ms += logins.ENDED_KEPT_MS
     log_in(cluster, "patient")
     assert len(cluster.state.tokens) == logins.VALID_MAX + 2
+
+
+def test_logins_with_a_token_displace_each_other_and_no_token(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(logins, "PER_TOKEN_MAX", 3)
+    monkeypatch.setattr(logins, "TOKEN_LOGINS_MAX", 5)
+    cluster = Cluster(checks=False)
+
+    for number, id in enumerate(["a1", "b1", "b2", "b3", "b4", "b4", "c1", "d1"]):
+        cluster.run(logins.add_token_login, TokenLogin(id, b"", id[0], cluster.clock.wall_ms + HOUR_MS + number))
+
+    assert (set(cluster.state.token_logins), len(cluster.state.tokens)) == ({"a1", "b3", "b4", "c1", "d1"}, 0)
 
 
 def test_logins_leave_room_for_other_tokens_and_are_forgotten_after_they_expire():

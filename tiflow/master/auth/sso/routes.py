@@ -1,4 +1,4 @@
-"""The HTTP routes of single sign-on. Only the dashboard's own page calls them."""
+"""The HTTP routes of single sign-on, and the start and the end of sessions. Only the dashboard calls them."""
 
 import asyncio
 import hmac
@@ -29,7 +29,8 @@ from tiflow.errors import (
 from tiflow.master.auth.audit import UNKNOWN
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.sso import rules
-from tiflow.rpc.api.access import AddCommandLineToken, AddLogin, EndLogin, GetAuthority
+from tiflow.master.auth.token_logins import bound_digest
+from tiflow.rpc.api.access import AddCommandLineToken, AddLogin, AddTokenLogin, EndLogin, GetAuthority
 from tiflow.rpc.api.request import Request as ApiRequest
 from tiflow.security import tokens
 from tiflow.security.principal import MASTER, STRANGER, USER, Caller, Principal
@@ -44,6 +45,7 @@ T = TypeVar("T")
 
 BODY_BYTES_MAX = 16 << 10
 PROVIDER_S_MAX = 20.0  #: time limit for all requests to the provider in one step of a login
+LEADER_S_MAX = 5.0  #: how long a login with a token, or a logout, waits for a leader; the page waits twice as long
 THREADS_MAX = 16  #: steps that may wait for the provider at the same time; strangers can start them
 
 log = structlog.get_logger()
@@ -85,20 +87,34 @@ class SingleSignOn:
         handlers = {"begin": self._begin, "finish": self._finish, "token": self._create_command_line_token}
         return [Route(f"/sso-{name}", partial(self._serve, one), methods=["POST"]) for name, one in handlers.items()]
 
-    async def end_session(self, request: Request) -> None:
-        """Revoke the token of a session if single sign-on has created it. A pasted token has other uses."""
-        if not self._config.issuer:
-            return
-        peer = _peer(request)
+    async def exchange_token(self, request: Request, token: str) -> str:
+        """Return the token of a new session for the valid token of a person. Raises PermissionDenied."""
+        principal, logins = request.scope[CALLER].principal, self._authenticator.logins
+        if self._authenticator.is_insecure or not logins.can_be_stored:
+            return token
+        if principal.proof != "token" or principal.key_id:
+            raise PermissionDenied("a task or a session cannot log in; use a token from `tiflow token create`")
+        session = tokens.new_token()
+        id, digest = tokens.parse(session)
+        login = id, bound_digest(digest, tokens.parse(token)[1]), principal.proof_id
         try:
-            principal = await self._authenticator.authenticate(take_token(request), None, peer)
-        except TiflowError:
-            return
-        known = self._authenticator.tokens.get(principal.proof_id)
-        if principal.proof != "token" or (known is not None and not known.is_login):
-            return
-        with suppress(TiflowError):  # the browser must forget the session even if there is no leader
-            await self._ask(EndLogin(principal.proof_id), principal, peer, principal.proof_id)
+            async with asyncio.timeout(LEADER_S_MAX):
+                await self._master.ask(AddTokenLogin(*login), self._own)
+        except (TiflowError, TimeoutError):  # an outage is when people need the dashboard most
+            logins.add_read_only(*login)
+        return session
+
+    async def end_session(self, request: Request) -> None:
+        """End a session on all masters. A pasted token has other uses, and stays valid."""
+        peer, token = _peer(request), take_token(request)
+        with suppress(TiflowError, TimeoutError):  # the browser must forget the session even if there is no leader
+            async with asyncio.timeout(LEADER_S_MAX):
+                principal = await self._authenticator.authenticate(token, None, peer)
+                id = tokens.parse(token)[0]
+                known = self._authenticator.tokens.get(id)
+                self._authenticator.logins.end_read_only(id)  # a leader may have stored it too, without an answer
+                if principal.proof == "token" and (known is None or known.is_login):
+                    await self._ask(EndLogin(id), principal, peer, principal.proof_id)
 
     async def _serve(self, handler: Callable[[Request], Awaitable[Response]], request: Request) -> Response:
         try:

@@ -2,7 +2,7 @@
 
 - `projects` creates, changes and deletes projects.
 - `tokens` adds and revokes tokens and certificates, and `open_join_window` admits executors that have no token yet.
-- `logins` adds the tokens of single sign-on, and limits their number for each person.
+- `logins` adds and ends the logins to the dashboard, and limits their number.
 - `secrets` stores the secrets of jobs, and reseals them with a new key.
 - `destinations` stores the destinations of alerts.
 - `cluster` has the origin and the format of the cluster, its holds, and the acknowledgements of failures.
