@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from tiflow.base.counting import UNSAFE_KEYS, VALUES_MAX, has_more_values, has_too_many_values, has_unsafe_keys
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
+from tiflow.master.admission.plain_digests import plain_digest
 from tiflow.master.translation import payloads
 from tiflow.master.translation.cache import Cache
 from tiflow.python import previews
 from tiflow.python.encoding import ARGUMENTS, JSON, is_plain, json_text_of
-from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.rpc.api.arguments import JSON_ARGUMENTS_BYTES_MAX, EncodedArguments, JsonArguments
 from tiflow.rpc.api.starts import StartCall
 from tiflow.sched.state.cluster import Template
@@ -119,9 +119,9 @@ def _digest_of(given: EncodedArguments, call: _Call, steps_max: int) -> int:
     if has_more_values(msgpack.encode(call), steps_max + 3):  # the call adds up to three containers
         raise TooCostly("arguments: have too many values; pass a URL instead")
     value = tuple(call[0]), call[1]
-    digest = exact_digest(value)
+    digest = plain_digest(value)
     # A stored job may have the digest of Python 3.14's pickles, which a client tries after a refusal.
-    return given.digest if given.digest == digest or given.digest == exact_digest(value, 14) else digest
+    return given.digest if given.digest == digest or given.digest == plain_digest(value, 5) else digest
 
 
 def _calls_in(template: Template, given: EncodedArguments, steps_max: int) -> Iterator[_Call]:
