@@ -186,6 +186,7 @@ READ_ONLY_DATABASES = 4  #: tasks cannot write to SQLite files in the copy of th
 OWN_KEYS = 4  #: a call cannot read an idempotency key that another effect may have used
 LIMITED_LOADING = 4  #: loading has a time limit even without `timeout`
 SURROUNDED_BATCHES = 4  #: middleware surrounds a batch, and not each of its calls
+DATA_OUTBOXES = 4  #: an outbox holds only data unless the user says otherwise
 FAILING_EXITS = 5  #: `sys.exit(0)` is a failure. The `function` of a job file stays at the rules before this one
 CURRENT_RULES = FAILING_EXITS
 

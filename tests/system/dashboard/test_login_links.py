@@ -61,13 +61,13 @@ def test_a_link_keeps_a_session_that_it_cannot_check(visit, cluster: Cluster, ht
 
 def test_logging_out_ends_a_copy_of_the_session(visit, http: Http):
     person = visit(http)
-    with person.page.expect_request("**/whoami?*session_key=*") as sent:
-        person.page.reload()
+    with person.page.expect_request(lambda one: "/api/v1/" in one.url and "session_key=" in one.url) as sent:
+        person.opens("jobs")
     copy = Request(sent.value.url, headers={"cookie": sent.value.all_headers()["cookie"]})
     build_opener(ProxyHandler({})).open(copy, timeout=30).close()
 
-    person.chooses("Log out")
-    expect(person.page.get_by_label("Token")).to_be_visible()
+    person.page.get_by_role("button", name="Log out").click()
+    expect(person.page.get_by_role("textbox", name="Token")).to_be_visible()
 
     with pytest.raises(HTTPError, match="401") as refusal:
         build_opener(ProxyHandler({})).open(copy, timeout=30)
