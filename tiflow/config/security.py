@@ -41,7 +41,7 @@ class SecurityConfig(Struct, frozen=True, kw_only=True, rename="kebab", forbid_u
 class TokenConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A token that a deployment creates before its cluster runs."""
 
-    name: str  #: for the role join, a pattern of executor names in which `*` matches any text
+    name: str  #: for the role join, a pattern of executor names in which `*` matches any text, and `#` a number
     role: str
     file: str
     projects: tuple[str, ...] = ()
@@ -101,7 +101,7 @@ def check_master_security(
         )
     for token in security.tokens:
         try:
-            check_id("name", token.name.replace("*", "x") if token.role == JOIN else token.name)
+            check_id("name", token.name.replace("*", "x").replace("#", "0") if token.role == JOIN else token.name)
             check_role(token.role, token.projects, (*ROLES, METRICS, JOIN))
         except InvalidArgument as error:
             raise InvalidArgument(f"{where('security.tokens')}: {error}") from None

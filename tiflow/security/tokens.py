@@ -59,6 +59,11 @@ def parse(token: str) -> tuple[str, bytes]:
     return found[1], hashlib.sha256(found[2].encode()).digest()
 
 
+def covers_name(name: str, pattern: str) -> bool:
+    """Whether a join token with the name `pattern` is for an executor. `*` matches any text, and `#` a number."""
+    return bool(re.fullmatch(re.escape(pattern).replace(r"\*", ".*").replace(r"\#", "[0-9]+"), name))
+
+
 def authority_of(token: str) -> str:
     """Return the fingerprint of the CA in a token; "" if the token has no fingerprint."""
     found = _STORED.fullmatch(token)

@@ -4,7 +4,6 @@ import os
 import stat
 import sys
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from functools import partial
 
 import click
@@ -14,7 +13,7 @@ from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import PROJECT, TOKEN
 from tiflow.cli.common.output import echo, print_data, print_outcome, print_table, when
 from tiflow.cli.common.several import for_each
-from tiflow.security.tokens import TokenInfo
+from tiflow.security.tokens import TokenInfo, covers_name
 
 ROLE = click.Choice(("viewer", "caller", "submitter", "operator", "admin", "metrics"))
 projects_option = click.option(
@@ -169,7 +168,7 @@ def _show_executors(ids: list[str], *, asks: bool, keeps: bool) -> None:
     patterns = [one.name for one in client.tokens.list() if one.id in ids and one.role == "join"]
     executors = client.admin.executors() if patterns else ()
     for one in executors:
-        if not one.joined_with and any(fnmatchcase(one.name, pattern) for pattern in patterns):
+        if not one.joined_with and any(covers_name(one.name, pattern) for pattern in patterns):
             remedy = f"`tiflow token revoke --certificates {one.name}` locks it out"
             echo(f"warning: the certificate of {one.name} does not name its token, so it stays; {remedy}", err=True)
     names = ", ".join(sorted({one.name for one in executors if one.joined_with in ids}))

@@ -246,7 +246,13 @@ class Enrollment:
                 f"token-file = {self._token_file}: does not identify the CA of the cluster; use a token from "
                 "`tiflow token create --role executor`, or set ca-path"
             )
-        self._request(MasterChannel(masters, CALL_S, tls=tls, token=token), self._config.name, "executor_joined")
+        try:
+            self._request(MasterChannel(masters, CALL_S, tls=tls, token=token), self._config.name, "executor_joined")
+        except Unauthenticated as error:
+            if tokens.authority_of(token):
+                raise
+            # a token from `--offline`, which the masters learn one by one while this executor already starts
+            raise Unavailable(f"{error}; waiting for the masters to restart with this token") from None
 
     def _join_without_token(self, masters: list[str]) -> None:
         tls = Tls(self._security.ca_path) if self._security.ca_path else trust_on_first_use(masters)

@@ -5,7 +5,6 @@ import hashlib
 import time
 from contextlib import suppress
 from datetime import timedelta
-from fnmatch import fnmatchcase
 
 from msgspec.structs import replace
 
@@ -25,6 +24,7 @@ from tiflow.sched.state.access import JoinedExecutor
 from tiflow.sched.state.state import State
 from tiflow.security.principal import EXECUTOR, JOIN, RENEWAL, STRANGER, Caller, Principal
 from tiflow.security.tls import covers
+from tiflow.security.tokens import covers_name
 from tiflow.spec.model import DAY_MS, DEFAULT_PROJECT
 from tiflow.spec.rules import check_id
 
@@ -89,7 +89,7 @@ class JoinService:
         return authority.trusted(), certificate
 
     def _check_not_reserved(self, name: str) -> None:
-        if any(one.role == JOIN and fnmatchcase(name, one.name) for one in self._authenticator.tokens.values()):
+        if any(one.role == JOIN and covers_name(name, one.name) for one in self._authenticator.tokens.values()):
             raise Unauthenticated(f"the name {name} is reserved by a token")
 
     async def _allowed_host(self, host: str, peer: str) -> str:
@@ -176,10 +176,10 @@ def _allowed_name(principal: Principal, name: str) -> str:
         raise FailedPrecondition(
             "an executor needs a token from `tiflow token create --role executor` to request a certificate"
         )
-    if "*" in name:
+    if "*" in name or "#" in name:
         raise InvalidArgument(f"name: is required; specify a --name that matches {principal.name}")
     check_id("name", name)
-    is_allowed = fnmatchcase(name, principal.name) if principal.role == JOIN else name == principal.name
+    is_allowed = covers_name(name, principal.name) if principal.role == JOIN else name == principal.name
     if not is_allowed:
         raise PermissionDenied(f"name = {name}: the {principal.proof} is for {principal.name}; use that name")
     return name

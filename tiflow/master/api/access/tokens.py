@@ -1,7 +1,6 @@
 """The service for tokens and revocations."""
 
 from collections.abc import Collection
-from fnmatch import fnmatchcase
 
 from msgspec.structs import replace
 
@@ -29,7 +28,7 @@ from tiflow.sched.actions.admin import logins, tokens
 from tiflow.sched.state.access import AccessToken, TokenLogin
 from tiflow.sched.state.state import State
 from tiflow.security.principal import ADMIN, JOIN, METRICS, ROLES, Caller, Principal, check_role
-from tiflow.security.tokens import TokenInfo
+from tiflow.security.tokens import TokenInfo, covers_name
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.spec.rules import check_id
 
@@ -127,7 +126,7 @@ class TokenService:
         if self._identity.tls is None:
             raise FailedPrecondition("this cluster does not use certificates; use `tiflow token revoke` instead")
         joining = (one for one in self._authenticator.tokens.values() if one.role == JOIN)
-        ids = tuple(one.id for one in joining if fnmatchcase(request.name, one.name))
+        ids = tuple(one.id for one in joining if covers_name(request.name, one.name))
         revoked = await self._proposer.propose(tokens.revoke_certificates, request.name, ids)
         self._authenticator.end_invalid()
         if request.name in {master.name for master in await self._masters.ask_masters()}:
