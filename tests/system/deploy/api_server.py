@@ -53,6 +53,10 @@ def _answer(
 ) -> tuple[int, Object]:
     if path == "/apis/apps/v1":
         return 200, {"resources": [{"name": "statefulsets", "kind": "StatefulSet", "namespaced": True}]}
+    if path == "/api/v1":
+        return 200, {"resources": [{"name": "namespaces", "kind": "Namespace", "namespaced": False}]}
+    if path == "/api/v1/namespaces/default":
+        return (200, objects["Namespace", "default"]) if ("Namespace", "default") in objects else (403, {})
     resource, _, name = path.partition("/namespaces/default/")[2].partition("/")
     if rules is not None and not any(
         verb in rule["verbs"] and resource in rule["resources"] and name in rule.get("resourceNames", [name])

@@ -89,6 +89,8 @@ class Manifests:
             volume, source = volumes.get(mount["name"], {}), directory / mount["name"]
             if claim := volume.get("persistentVolumeClaim"):  # all pods share it
                 source = directory.parent / claim["claimName"]
+            if mount["mountPath"] == "/dev/shm":  # docker has its own
+                continue
             self._write(volume, source, user.get("fsGroup"))
             mounts.append(f"{source}:{mount['mountPath']}:{'ro' if mount.get('readOnly') else 'rw'}")
         return {

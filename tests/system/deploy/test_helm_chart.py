@@ -7,13 +7,14 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 import yaml
 from sqlalchemy import make_url
 
-from tests.system.deploy.api_server import api_server
+from tests.system.deploy.api_server import Objects, api_server
 from tests.system.deploy.manifests import Manifests
 from tests.system.deploy.tools import ENGINE, run, tool
 from tiflow import chaos
@@ -35,6 +36,9 @@ ACCOUNT = (
     "executor.serviceAccount.create=true,executor.serviceAccount.name=prod,"
     "executor.serviceAccount.annotations.role=prod"
 )
+BOUND = f"{GROUP}.projects={{research}}"
+BUCKET = 'serverMaster.config=[backup]\nevery = "1h"\n\nto = "s3://bucket"'
+KEYS = "envFrom[0].secretRef.name=bucket"
 #: for --set, or the paths of files
 VALUES = {
     "defaults": "",
@@ -55,6 +59,8 @@ VALUES = {
     "executor.containerSecurityContext.capabilities.add={SYS_PTRACE,KILL},"
     "serverMaster.extraVolumes[0].name=tmp,serverMaster.extraVolumes[0].emptyDir.medium=Memory,"
     "serverMaster.readinessProbe.httpGet.path=/healthz,backup.enabled=true,backup.suspend=true",
+    "bound": f"{BOUND},{GROUP}.slots=1,{GROUP}.autoscaling.enabled=true,results.acceptReruns=true,"
+    "executorGroups.g-big.projects={ml,billing},executorGroups.g-1.replicas=1,executorGroups.h.joinSecret=own",
     "everything": str(Path(__file__).with_name("values-everything.yaml")),
 }
 INVALID = {
@@ -97,6 +103,22 @@ INVALID = {
     "ingress.enabled=true": "ingress.hosts is empty",
     f"fullnameOverride={'x' * 27}": "set a shorter fullnameOverride",
     "secretsJob=null": "use --reset-then-reuse-values",
+    "executor.tmpSize=big": "tmpSize",
+}
+#: values that would give a pod more than its group may have
+UNSAFE = {
+    f"{BOUND},results.store=file:///r": "a bound group cannot use results.store",
+    f"{BOUND},executor.config=[results]\nstore = 's3://r'": f"set {GROUP}.config without [results] store",
+    f"{BOUND},{GROUP}.config=results.store = 's3://r'": f"set {GROUP}.config without [results] store",
+    f"{BOUND},security.insecure=true": "only a token can bind a group",
+    f"{BOUND},security.joinSecret=j": "all groups would share this token",
+    f"{BOUND},{GROUP}.joinSecret=test-join": "give each group a new token",
+    f"executor.joinSecret=j,{GROUP}.joinSecret=j": "give each group a new token",
+    f"{BOUND},{GROUP}.dedicated.projects={{billing}}": "can only narrow",
+    BUCKET: "needs credentials that only the masters have",
+    "serverMaster.config=backup.to = 'gs://bucket'": "needs credentials that only the masters have",
+    f"{BUCKET},serverMaster.{KEYS},{GROUP}.{KEYS}": "needs credentials that only the masters have",
+    f"{BUCKET},serverMaster.serviceAccount.name=a,executor.serviceAccount.name=a": "a role of its own",
 }
 Output = tuple[int, str, str]  #: exit code, stdout, stderr
 
@@ -139,7 +161,21 @@ def write_files(manifests: Manifests, name: str, directory: Path) -> None:
 def master_settings(manifests: Manifests, directory: Path) -> MasterConfig:
     write_files(manifests, "test-server-master", directory)
     addresses = {"addr": "0.0.0.0:10240", "advertise_addr": "m0:10240"}
-    return load_master(str(directory / "master.toml"), data_dir=str(directory / "data"), **addresses)
+    args = manifests.pod("StatefulSet", "test-server-master")["containers"][0]["args"]
+    given = [one.removeprefix("--tokens=") for one in args if one.startswith("--tokens=")]
+    given = [one.replace(":/keys/", f":{directory}/") for one in given]
+    return load_master(str(directory / "master.toml"), data_dir=str(directory / "data"), tokens=given, **addresses)
+
+
+def template_against(objects: Objects, directory: Path, settings: str, *options: str) -> Output:
+    """Render the chart for a cluster that has these objects."""
+    (directory / "kubeconfig").touch(0o600)
+    with TemporaryDirectory() as keys, api_server(objects, Path(keys)) as port:
+        options += (
+            *("--dry-run=server", f"--kube-apiserver=https://127.0.0.1:{port}", "--kube-token=token"),
+            *(f"--kube-ca-file={keys}/ca.crt", f"--kubeconfig={directory}/kubeconfig"),
+        )
+        return template("helm3", settings, *options)
 
 
 def executor_settings(manifests: Manifests, name: str, directory: Path) -> ExecutorConfig:
@@ -256,11 +292,13 @@ def test_executors_get_only_the_token_for_joining_and_tasks_cannot_read_it(insta
     files = {path: file for volume in pod["volumes"] for path, file in installed.files(volume).items()}
 
     assert files.keys() == {"executor.toml", "ca.crt", "token"}
-    assert files["token"] == (secrets["test-join"]["token"], 0o400)
+    assert files["token"] == (secrets["test-join-default"]["token"], 0o400)
     assert "--sandbox-user=tiflow-task" in pod["containers"][0]["args"]
     assert "fsGroup" not in pod["securityContext"]
-    assert re.findall(r"'(?:secretName|secretKeyRef)': '?([^,']+)", str(pod)) == ["test-join"]
-    assert secrets["test-join"].keys() == {"ca.crt", "token"}, "the node of an executor can read the whole Secret"
+    assert re.findall(r"'(?:secretName|secretKeyRef)': '?([^,']+)", str(pod)) == ["test-join-default"]
+    assert secrets["test-join-default"].keys() == {"ca.crt", "token"}, (
+        "the node of an executor can read the whole Secret"
+    )
 
 
 def test_masters_accept_the_generated_keys_and_tokens(installed: Manifests, tmp_path: Path):
@@ -268,7 +306,12 @@ def test_masters_accept_the_generated_keys_and_tokens(installed: Manifests, tmp_
 
     assert identity.auth == "required"
     roles = {token.digest: token.role for token in identity.configured}
-    for purpose, role in {"join": "join", "metrics": "metrics", "test": "submitter", "backup": "admin"}.items():
+    for purpose, role in {
+        "join-default": "join",
+        "metrics": "metrics",
+        "test": "submitter",
+        "backup": "admin",
+    }.items():
         assert roles[tokens.parse(installed.secrets()[f"test-{purpose}"]["token"])[1]] == role
 
 
@@ -308,7 +351,7 @@ def test_an_upgrade_keeps_keys_and_tokens(installed: Manifests, rendered: dict[t
     upgraded, before = Manifests(rendered["helm4", "everything"][1]), installed.secrets()
     upgraded.objects |= {key: deepcopy(one) for key, one in installed.objects.items() if key[0] == "Secret"}
     del upgraded.objects["Secret", "test-metrics"]
-    upgraded.objects["Secret", "test-join"]["data"]["ca.crt"] = ""  # as after a renewal of the CA
+    upgraded.objects["Secret", "test-join-default"]["data"]["ca.crt"] = ""  # as after a renewal of the CA
 
     done = upgraded.run_hook()
 
@@ -336,14 +379,94 @@ def test_an_upgrade_changes_nothing_that_kubernetes_cannot_change(rendered: dict
 def test_an_upgrade_of_insecure_pods_is_refused_with_a_remedy(
     rendered: dict[tuple[str, str], Output], tmp_path: Path
 ):
-    (tmp_path / "kubeconfig").touch(0o600)
-    with api_server(Manifests(rendered["helm3", "insecure"][1]).objects, tmp_path) as port:
-        options = (
-            *("--dry-run=server", f"--kube-apiserver=https://127.0.0.1:{port}", "--kube-token=token"),
-            *(f"--kube-ca-file={tmp_path}/ca.crt", f"--kubeconfig={tmp_path}/kubeconfig"),
-        )
-        assert "run `kubectl delete statefulset" in template("helm3", "", *options)[2]
-        assert template("helm3", "security.insecure=true", *options)[0] == 0
+    objects = Manifests(rendered["helm3", "insecure"][1]).objects
+    assert "run `kubectl delete statefulset" in template_against(objects, tmp_path, "")[2]
+    assert template_against(objects, tmp_path, "security.insecure=true")[0] == 0
+
+
+def test_each_group_has_a_token_that_is_only_for_its_own_pods_and_projects(
+    rendered: dict[tuple[str, str], Output], tmp_path: Path
+):
+    manifests = Manifests(rendered["helm4", "bound"][1])
+    old, own = tokens.new_token(), tokens.new_token()
+    for name, token in {"test-join": old, "own": own}.items():
+        manifests.objects["Secret", name] = {"stringData": {"token": token, "ca.crt": ""}}
+    manifests.run_hook().check_returncode()
+    config = master_settings(manifests, tmp_path)
+    accepted = {one.digest: one for one in MasterIdentity(config).configured}
+    groups = {"": (), "-g": ("research",), "-g-big": ("billing", "ml"), "-g-1": (), "-h": ()}
+    pods = [f"test-executor{group}-{number}" for group in groups for number in (1, 10)]
+
+    for group, projects in groups.items():
+        name = f"test-executor{group}"
+        volumes = manifests.pod("StatefulSet", name)["volumes"]
+        files = {path: text for volume in volumes for path, (text, _) in manifests.files(volume).items()}
+        token = accepted[tokens.parse(files["token"])[1]]
+        assert files.keys() == {"executor.toml", "ca.crt", "token"}
+        assert (token.role, token.projects) == ("join", projects)
+        assert [pod for pod in pods if tokens.covers_name(pod, token.name)] == [f"{name}-1", f"{name}-10"]
+    assert tokens.parse(old)[1] not in accepted, "the token that all groups have shared"
+    assert tokens.parse(own)[1] in accepted
+    assert parse_executor_groups(config.executor_groups)[0].dedication == Dedication(("research",))
+
+
+def test_a_shared_token_from_the_values_still_admits_all_groups():
+    code, text, stderr = template("helm4", f"{SECRETS},{GROUP}.replicas=1")
+    assert code == 0, stderr
+    assert re.findall(r"--tokens=(\S+):join:", text) == ["test-executor-*"]
+    assert text.count("secretName: j\n") == 2
+
+
+def test_values_that_give_a_pod_too_much_are_rejected():
+    for (helm, settings), (code, _, stderr) in templates({settings: settings for settings in UNSAFE}).items():
+        assert code != 0, f"{helm} accepts {settings}"
+        assert UNSAFE[settings] in stderr, f"{helm}, {settings}: {stderr}"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        (BUCKET, "--is-upgrade"),
+        (f"{BUCKET},serverMaster.{KEYS}",),
+        (f"{BUCKET},serverMaster.extraEnv[0].name=AWS_ACCESS_KEY_ID",),
+        (f"{BUCKET},serverMaster.serviceAccount.create=true",),
+        (f"{BUCKET},executor.enabled=false",),
+        ("serverMaster.config=[backup]\n# to = 's3://b'\nto = '/backups'\n[results]\nstore = 's3://r'",),
+    ],
+)
+def test_backups_are_accepted_in_an_upgrade_or_if_tasks_cannot_read_them(options: tuple[str, ...]):
+    code, _, stderr = template("helm4", *options)
+    assert code == 0, stderr
+
+
+def test_a_new_binding_never_gets_the_volumes_or_the_token_of_another(tmp_path: Path):
+    releases = [Manifests(template("helm3", one)[1]) for one in (f"{GROUP}.replicas=1", BOUND, f"{BOUND[:-1]},ml}}")]
+    specs = [one.objects["StatefulSet", "test-executor-g"]["spec"] for one in releases]
+
+    assert len({spec["volumeClaimTemplates"][0]["metadata"]["name"] for spec in specs}) == 3
+    assert len({re.findall(r"'secretName': '(.*?)'", str(spec))[0] for spec in specs}) == 3
+    assert "add a group with a new name" in template_against(releases[0].objects, tmp_path, BOUND)[2]
+    assert template_against(releases[1].objects, tmp_path, BOUND)[0] == 0
+
+
+def test_a_restricted_namespace_is_refused_with_a_remedy(tmp_path: Path):
+    metadata = {"name": "default", "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
+    objects = {("Namespace", "default"): {"apiVersion": "v1", "kind": "Namespace", "metadata": metadata}}
+
+    assert f'set taskUser: "" in executor, {GROUP},' in template_against(objects, tmp_path, BOUND)[2]
+    assert template_against(objects, tmp_path, f"{BOUND},executor.taskUser=")[0] == 0
+
+
+def test_executors_have_limits_for_tmp_shared_memory_and_processes(rendered: dict[tuple[str, str], Output]):
+    pod = Manifests(rendered["helm4", "defaults"][1]).pod("StatefulSet", "test-executor")
+    container, volumes = pod["containers"][0], {one["name"]: one.get("emptyDir") for one in pod["volumes"]}
+    mounted = {one["mountPath"]: volumes.get(one["name"]) for one in container["volumeMounts"]}
+    assert mounted["/tmp"] == {"sizeLimit": "10Gi"}
+    assert mounted["/dev/shm"] == {"medium": "Memory", "sizeLimit": "1Gi"}
+    assert {"name": "PROCESSES_PER_USER", "value": "16384"} in container["env"]
+
+    own = "executor.extraVolumeMounts[0].name=shm,executor.extraVolumeMounts[0].mountPath=/dev/shm"
+    assert template("helm4", own)[1].count("mountPath: /dev/shm") == 1
 
 
 def test_labels_and_resources_in_the_settings_of_executors_still_apply(tmp_path: Path):
@@ -450,7 +573,7 @@ def test_the_notes_warn_of_unreadable_tokens_missing_metrics_and_missing_backups
     assert 'set executor.taskUser: ""' in text
     assert "need the masters' metrics: prometheusRule, executor.autoscaling" in text
     assert "has no backup" in text
-    for backup in ("backup.enabled=true", 'serverMaster.config=[backup]\nto = "s3://bucket"'):
+    for backup in ("backup.enabled=true", 'serverMaster.config=[backup]\nto = "/backups"'):
         assert not warnings(f"{settings},executor.taskUser=,serviceMonitor.enabled=true,{backup}")
 
 

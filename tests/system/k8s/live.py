@@ -1,6 +1,7 @@
 """Tests the helm chart on a real Kubernetes: a private cluster with one node, or an existing cluster.
 
     make test-all ONLY=k8s
+    make test-all ONLY=k8s ARGS="--only restricted"
 
 The test removes everything that it has created.
 """
@@ -13,19 +14,21 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
 from tests.system.deploy.engine import DIRECTORY, Failed, Impossible, exit_on_signals, log
 from tests.system.deploy.tools import REPOSITORY, TOOLS
+from tests.system.k8s import bound, steps
 from tests.system.k8s.images import save_images
 from tests.system.k8s.release import CHART, HERE, TIMEOUT, Release
-from tests.system.k8s.steps import STEPS
 
 NODE: Final = str(HERE / "node.sh")
 INSTEAD: Final = "use another cluster with ARGS=--existing"
+#: by the Pod Security Standard that their namespace enforces
+STEPS: Final = {"baseline": steps.STEPS, "restricted": bound.STEPS}
 
 
 @contextmanager
@@ -66,10 +69,10 @@ def open_shell(prefix: Sequence[str], values: Sequence[str]) -> int:
         return subprocess.run([*prefix, "bash"], env=environment, check=False).returncode
 
 
-def run_steps(release: Release) -> int:
+def run_steps(release: Release, steps: Sequence[Callable[[Release], None]]) -> int:
     """Run the steps until one fails. Returns the exit code."""
     began_s = time.monotonic()
-    for passed, step in enumerate(STEPS):
+    for passed, step in enumerate(steps):
         name, step_began_s = step.__name__.replace("_", " "), time.monotonic()
         try:
             step(release)
@@ -79,8 +82,19 @@ def run_steps(release: Release) -> int:
             print(f"{passed} passed, 1 failed in {time.monotonic() - began_s:.0f}s")
             return 1
         log(f"ok: {name} ({time.monotonic() - step_began_s:.0f} s)")
-    print(f"{len(STEPS)} passed in {time.monotonic() - began_s:.0f}s")
+    print(f"{len(steps)} passed in {time.monotonic() - began_s:.0f}s")
     return 0
+
+
+def run_in_namespace(prefix: Sequence[str], values: Sequence[str], standard: str) -> int:
+    """Run the steps for a Pod Security Standard in a new namespace that enforces it. Returns the exit code."""
+    release = Release(prefix, f"tiflow-test-{secrets.token_hex(3)}", values)
+    release.kubectl("create", "namespace", release.namespace)
+    try:
+        release.kubectl("label", "namespace", release.namespace, f"pod-security.kubernetes.io/enforce={standard}")
+        return run_steps(release, STEPS[standard])
+    finally:
+        release.kubectl("delete", "namespace", release.namespace, TIMEOUT)
 
 
 def _parse(argv: Sequence[str]) -> argparse.Namespace:
@@ -88,6 +102,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--existing", action="store_true", help="use a new namespace in the current context of kubectl")
     mode.add_argument("--shell", action="store_true", help="start the private cluster and a shell, and run no tests")
+    parser.add_argument("--only", choices=STEPS, help="run only the steps for this Pod Security Standard")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="set a value of the chart")
     return parser.parse_args(argv)
 
@@ -101,14 +116,10 @@ def main(argv: Sequence[str]) -> int:
                 raise Impossible("--existing needs kubectl: install it")
             prefix, values = ([], []) if options.existing else stack.enter_context(private_cluster())
             values += [f"--set={value}" for value in options.set]
-            release = Release(prefix, f"tiflow-test-{secrets.token_hex(3)}", values)
             if options.shell:
-                return open_shell(prefix, release.values)
-            release.kubectl("create", "namespace", release.namespace)
-            if options.existing:
-                stack.callback(release.kubectl, "delete", "namespace", release.namespace, TIMEOUT)
-            release.kubectl("label", "namespace", release.namespace, "pod-security.kubernetes.io/enforce=baseline")
-            return run_steps(release)
+                return open_shell(prefix, Release(prefix, "default", values).values)
+            standards = [options.only] if options.only else STEPS
+            return max(run_in_namespace(prefix, values, standard) for standard in standards)
     except Impossible as reason:
         log(f"CANNOT RUN: {reason}")
         return 1

@@ -18,7 +18,7 @@ EVERYTHING: Final = REPOSITORY / "tests/system/deploy/values-everything.yaml"
 
 def install(release: Release) -> None:
     release.deploy("install")
-    _check_no_restarts(release)
+    check_no_restarts(release)
     start_witness(release)
 
 
@@ -52,7 +52,7 @@ def delete_the_pod_of_the_leader(release: Release) -> None:
         release.kubectl("delete", "pod", leader, TIMEOUT)
         log(f"deleted {leader}")
         release.wait_until_ready()
-    _check_no_restarts(release)
+    check_no_restarts(release)
 
 
 def upgrade(release: Release) -> None:
@@ -63,7 +63,7 @@ def upgrade(release: Release) -> None:
         release.deploy("upgrade")
     if kept := [name for name, uid in _uids(release).items() if old.get(name) == uid]:
         raise Failed(f"the upgrade did not replace {', '.join(kept)}")
-    _check_no_restarts(release)
+    check_no_restarts(release)
 
 
 def scale_a_group_to_zero_and_back(release: Release) -> None:
@@ -82,7 +82,7 @@ def scale_a_group_to_zero_and_back(release: Release) -> None:
         raise Failed(f"{slots} running tasks must end, and no other may start; started: {started}, ended: {ended}")
     release.kubectl("scale", f"statefulset/{GROUP}", f"--replicas={len(pods)}")
     job.finish()
-    _check_no_restarts(release)
+    check_no_restarts(release)
 
 
 def run_the_backup_cronjob(release: Release) -> None:
@@ -104,7 +104,7 @@ def uninstall_and_install_again(release: Release) -> None:
         raise Failed(f"expected the jobs {jobs}, got {found}")
     until(f"the executors {sorted(executors)}", lambda: release.executors() == executors, WAIT_S)
     run_helm_test(release)
-    _check_no_restarts(release)
+    check_no_restarts(release)
 
 
 def validate_all_options(release: Release) -> None:
@@ -135,7 +135,7 @@ def _uids(release: Release) -> dict[str, str]:
     return {name: pod["metadata"]["uid"] for name, pod in pods.items() if name.startswith((MASTERS, EXECUTORS))}
 
 
-def _check_no_restarts(release: Release) -> None:
+def check_no_restarts(release: Release) -> None:
     """Kubernetes restarts a container that crashes, which would hide the crash from the other checks."""
     for name, pod in release.pods().items():
         for container in pod["status"].get("containerStatuses", []):

@@ -17,6 +17,7 @@ serverMaster:
 executor:
   replicas: 1
   slots: 4
+  shmSize: 256Mi
   config: |
     [retention]
     logs-size = "256MiB"

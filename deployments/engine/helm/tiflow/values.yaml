@@ -123,11 +123,23 @@ executor:
   replicas: 4
   # How many tasks an executor runs at once. 0 means the container's number of cores.
   slots: 0
+  # Binds the group to these projects: even root in its pods gets nothing of another project. The group runs, and
+  # scales for, only their tasks. You cannot change the list of an existing group, or use it with results.store.
+  projects: []
+  # An existing Secret with the group's join token, as described under `security`. Groups do not inherit it.
+  joinSecret: ""
   # The account in the image that runs the project `default`. Each other project runs with its own uid. The executor
   # then runs as root with four capabilities, which the Pod Security Standard "baseline" allows.
-  # Use "" for "restricted", or if tasks read the tokens of a service account, as for AWS or Azure. All projects then
-  # run as the executor's user and can take each other's secrets, so dedicate such a group to one project.
+  # Use "" for "restricted", or if tasks read the tokens of a service account, as for AWS or Azure. All tasks then run
+  # as the executor's user, so the group serves only `default`, or its `projects` or `dedicated.projects`.
   taskUser: tiflow-task
+  # Kubernetes replaces a pod that has more than this in /tmp. "" means no limit.
+  tmpSize: 10Gi
+  # The size of /dev/shm, whose files count toward the memory limit. A mount at /dev/shm replaces it.
+  shmSize: 1Gi
+  # The most processes and threads of one Unix user, counted across the pods of a node. An attempt may have half as
+  # many. 0 means no limit.
+  processesPerUser: 16384
   # Labels that jobs use to select executors. Values are strings without commas; quote numbers.
   # The chart adds group=NAME.
   labels: {}
@@ -207,7 +219,7 @@ executorGroups: {}
 
 # Where to keep large results. Without a store, the large results of a batch exist only on the executor's volume.
 results:
-  # file:///results, with a volume in extraVolumes that all executors share; or s3://…
+  # file:///results, with a volume in extraVolumes that all executors share; or s3://… It is open to all projects.
   store: ""
   # true: allow autoscaling without a store. A task runs again if its result is read after its executor was removed.
   acceptReruns: false
@@ -294,7 +306,7 @@ security:
   # tls.crt and tls.key of the certificate authority (CA). Only masters mount it.
   caSecret: ""
   # Each of these holds a `token` from `tiflow token create --offline`, and `ca.crt`, a copy of tls.crt of the CA.
-  # For executors, to join:
+  # One join token for all groups, instead of one for each. This rules out `projects`; prefer the groups' joinSecret:
   joinSecret: ""
   # For Prometheus:
   metricsSecret: ""

@@ -31,10 +31,11 @@ slots = {{ int .slots }}
 {{- range $key, $value := omit .labels "group" }}
 labels.{{ quote $key }} = {{ quote $value }}
 {{- end }}
-{{- range $key, $value := .dedicated }}
-{{- if $value }}
-dedicated.{{ $key }} = {{ toJson $value }}
+{{- with (.dedicated).label }}
+dedicated.label = {{ toJson . }}
 {{- end }}
+{{- with (.dedicated).projects | default .projects }}
+dedicated.projects = {{ toJson . }}
 {{- end }}
 {{- range $key, $value := .offered }}
 resources.{{ quote $key }} = {{ toJson $value }}
@@ -49,11 +50,6 @@ insecure = true
 {{- else }}
 ca-path = "/keys/ca.crt"
 ca-key-path = "/keys/ca.key"
-tokens = [
-  {{- range $purpose, $token := include "tiflow.tokens" . | fromYaml }}
-  { name = "{{ $token.name }}", role = "{{ $token.role }}", file = "/keys/{{ $purpose }}" },
-  {{- end }}
-]
 {{- end }}
 {{- end }}
 
@@ -83,6 +79,12 @@ token-file = "/keys/token"
 
 {{/* The part of a TOML text before its first table. */}}
 {{- define "tiflow.topLevel" -}}{{ regexSplit `(?m)^\s*\[` . 2 | first }}{{- end }}
+
+{{/* (config, table): the lines of a TOML text that set the keys of a table, in any of the three notations. */}}
+{{- define "tiflow.table" -}}
+{{- $pattern := printf `(?m)^\s*\[\s*%[1]s\s*\].*(\n[ \t]*([^[\s].*)?)*|^\s*%[1]s\s*[=.].*` (index . 1) }}
+{{- regexFindAll $pattern (index . 0 | default "") -1 | join "\n" }}
+{{- end }}
 
 {{/* (key, config, settings): TOML allows a setting only once. `settings` maps each setting that the chart writes to the value that controls it. */}}
 {{- define "tiflow.refuseSettings" -}}

@@ -1,6 +1,7 @@
 {{/*
 The enabled executor groups, by name. Each group's values are merged over the values of `executor`, plus these keys:
-  group, key (its place in the values), component, name (of its objects)
+  group, key (its place in the values), component, name (of its objects), volume (name of its claim template),
+  token (the purpose of its join token), secret (name of the Secret with that token)
 */}}
 {{- define "tiflow.groups" -}}
 {{- $groups := dict }}
@@ -19,6 +20,13 @@ The enabled executor groups, by name. Each group's values are merged over the va
   "component" $component
   "name" (printf "%s-%s" (include "tiflow.fullname" $) $component)) }}
 {{- if or (not $isDefault) (not (hasKey $values.labels "group")) }}{{ $_ := set $values.labels "group" $group }}{{ end }}
+{{- /* Each binding has its own volumes and token, so a bound pod never holds a key or data from another binding. */}}
+{{- $_ := set $values "projects" ($values.projects | default list | uniq | sortAlpha) }}
+{{- $binding := empty $values.projects | ternary "" (join "," $values.projects | sha256sum | trunc 8) }}
+{{- $_ := set $values "volume" (list "data" $binding | compact | join "-") }}
+{{- $_ := set $values "joinSecret" ($own.joinSecret | default "") }}
+{{- $_ := set $values "token" (empty $.Values.security.joinSecret | ternary (list (print "join-" $group) $binding | compact | join ".") "join") }}
+{{- $_ := set $values "secret" ($values.joinSecret | default (include "tiflow.secret" (list $ $values.token))) }}
 {{- with $own.image }}
 {{- if or .repository .tag }}{{ $_ := set $values.image "digest" (.digest | default "") }}{{ end }}
 {{- end }}

@@ -89,7 +89,7 @@ persistentVolumeClaimRetentionPolicy: {{ toJson . }}
 {{ end -}}
 volumeClaimTemplates:
   - metadata:
-      name: data
+      name: {{ $values.volume | default "data" }}
       {{- with pick $values.storage "labels" "annotations" }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
@@ -115,7 +115,7 @@ spec:
 {{- end }}
 {{- end }}
 
-{{/* (root, purpose): name of a Secret; the purposes are ca, join, metrics, test, backup and autoscaler */}}
+{{/* (root, purpose): name of a Secret; the purposes are ca, autoscaler and the keys of tiflow.tokens */}}
 {{- define "tiflow.secret" -}}
 {{- $root := index . 0 }}
 {{- get $root.Values.security (printf "%sSecret" (index . 1)) | default (printf "%s-%s" (include "tiflow.fullname" $root) (index . 1)) }}
@@ -125,12 +125,22 @@ spec:
 {{ .Values.metadata.mysql.existingSecret | default (include "tiflow.mysql" .) }}
 {{- end }}
 
-{{/* The tokens that are configured in the masters' settings, by purpose. */}}
+{{/* The tokens that the masters accept, by purpose: name, role, projects, secret, and isOwn if the user supplies it. */}}
 {{- define "tiflow.tokens" -}}
-join: {name: "{{ include "tiflow.executors" . }}-*", role: join}
-metrics: {name: prometheus, role: metrics}
-test: {name: helm-test, role: submitter}
-{{- if .Values.backup.enabled }}
-backup: {name: backup, role: admin}
+{{- $tokens := dict "metrics" (dict "name" "prometheus" "role" "metrics") "test" (dict "name" "helm-test" "role" "submitter") }}
+{{- if .Values.backup.enabled }}{{ $_ := set $tokens "backup" (dict "name" "backup" "role" "admin") }}{{ end }}
+{{- if .Values.security.joinSecret }}
+{{- $_ := set $tokens "join" (dict "name" (printf "%s-*" (include "tiflow.executors" .)) "role" "join") }}
 {{- end }}
+{{- range $purpose, $token := $tokens }}
+{{- $_ := set $token "secret" (include "tiflow.secret" (list $ $purpose)) }}
+{{- $_ := set $token "isOwn" (get $.Values.security (printf "%sSecret" $purpose) | empty | not) }}
+{{- end }}
+{{- if not .Values.security.joinSecret }}
+{{- range include "tiflow.groups" . | fromYaml }}
+{{- /* # matches only the number of a pod; with *, the token of gpu would also be for the pods of gpu-big */}}
+{{- $_ := set $tokens .token (dict "name" (print .name "-#") "role" "join" "projects" .projects "secret" .secret "isOwn" (not (empty .joinSecret))) }}
+{{- end }}
+{{- end }}
+{{- toYaml $tokens }}
 {{- end }}

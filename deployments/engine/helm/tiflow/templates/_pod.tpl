@@ -3,7 +3,8 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
   root, component
   values   the values of the component, with the pod keys of values.yaml
   base     name of a template that receives this dict, and renders what is special about the component: `container`, and
-           optionally `annotations`, `spec`, and `token`, the purpose of the Secret that is mounted at /keys
+           optionally `annotations`, `spec`, and `token`, the purpose of the Secret that is mounted at /keys;
+           for the purpose join, `values` is a group
 */}}
 {{- define "tiflow.pod" -}}
 {{- $root := .root }}
@@ -33,7 +34,7 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
 {{- end }}
 {{- $env := $container.env | default list }}
 {{- $mounts := append ($container.volumeMounts | default list) (dict "name" "tmp" "mountPath" "/tmp") }}
-{{- $volumes := append (($base.spec).volumes | default list) (dict "name" "tmp" "emptyDir" dict) }}
+{{- $volumes := append (($base.spec).volumes | default list) (dict "name" "tmp" "emptyDir" (empty $values.tmpSize | ternary dict (dict "sizeLimit" $values.tmpSize))) }}
 {{- /* a volume named tmp, or a mount at /tmp, replaces the chart's default */}}
 {{- range $values.extraVolumes }}{{ if eq .name "tmp" }}{{ $volumes = initial $volumes }}{{ end }}{{ end }}
 {{- range $values.extraVolumeMounts }}{{ if eq (toString .mountPath) "/tmp" }}{{ $mounts = initial $mounts }}{{ end }}{{ end }}
@@ -41,7 +42,7 @@ The metadata and the spec of every pod of the chart. The argument is a dict:
 {{- /* tasks must not read the token of their executor */}}
 {{- $mode := eq $base.token "join" | ternary 0400 0440 }}
 {{- $items := list (dict "key" "ca.crt" "path" "ca.crt" "mode" 0444) (dict "key" "token" "path" "token" "mode" $mode) }}
-{{- $secret := dict "secretName" (include "tiflow.secret" (list $root $base.token)) "items" $items }}
+{{- $secret := dict "secretName" ($values.secret | default (include "tiflow.secret" (list $root $base.token))) "items" $items }}
 {{- $volumes = append $volumes (dict "name" "keys" "secret" $secret) }}
 {{- $mounts = append $mounts (dict "name" "keys" "mountPath" "/keys" "readOnly" true) }}
 {{- if ne $base.token "join" }}

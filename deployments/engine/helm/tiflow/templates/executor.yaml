@@ -30,6 +30,8 @@ spec:
 
 {{- define "tiflow.executorPod" }}
 {{- $group := .values }}
+{{- $shm := $group.shmSize }}
+{{- range $group.extraVolumeMounts }}{{ if eq (clean (toString .mountPath)) "/dev/shm" }}{{ $shm = "" }}{{ end }}{{ end }}
 {{- with .root }}
 token: join
 annotations:
@@ -71,6 +73,10 @@ container:
       valueFrom: {fieldRef: {fieldPath: metadata.name}}
     # the executor ends its wait for tasks before Kubernetes kills it
     - {name: TIFLOW_STOP_LIMIT_SECONDS, value: "{{ int $group.terminationGracePeriodSeconds }}"}
+    {{- with $group.processesPerUser }}
+    # the entry point of the image sets this limit
+    - {name: PROCESSES_PER_USER, value: "{{ int . }}"}
+    {{- end }}
     # for tasks that submit jobs
     - {name: TIFLOW_MASTER_ADDRS, value: {{ include "tiflow.peers" . | quote }}}
   {{- if not $group.taskUser }}
@@ -107,7 +113,10 @@ container:
     capabilities: {add: [CHOWN, KILL, SETGID, SETUID]}
   {{- end }}
   volumeMounts:
-    - {name: data, mountPath: /data}
+    - {name: {{ $group.volume }}, mountPath: /data}
+    {{- if $shm }}
+    - {name: tiflow-shm, mountPath: /dev/shm}
+    {{- end }}
     - {name: config, mountPath: /config, readOnly: true}
 spec:
   {{- if $group.taskUser }}
@@ -116,6 +125,9 @@ spec:
   securityContext: {{ set (set $common "runAsUser" 0) "runAsGroup" 0 | toJson }}
   {{- end }}
   volumes:
+    {{- with $shm }}
+    - {name: tiflow-shm, emptyDir: {medium: Memory, sizeLimit: {{ quote . }}}}
+    {{- end }}
     - name: config
       configMap:
         name: {{ include "tiflow.fullname" . }}-config

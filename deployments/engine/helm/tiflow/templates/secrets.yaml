@@ -4,7 +4,10 @@ One Secret per purpose: a node can read all keys of each Secret that one of its 
 */}}
 {{- $wanted := dict }}
 {{- if not .Values.security.insecure }}
-{{- $purposes := append (include "tiflow.tokens" . | fromYaml | keys) "ca" }}
+{{- range $purpose, $token := include "tiflow.tokens" . | fromYaml }}
+{{- if not .isOwn }}{{ $_ := set $wanted $purpose .secret }}{{ end }}
+{{- end }}
+{{- $purposes := list "ca" }}
 {{- if include "tiflow.kedaCallsMasters" . }}{{ $purposes = append $purposes "autoscaler" }}{{ end }}
 {{- range $purposes }}
 {{- if not (get $.Values.security (printf "%sSecret" .)) }}{{ $_ := set $wanted . (include "tiflow.secret" (list $ .)) }}{{ end }}

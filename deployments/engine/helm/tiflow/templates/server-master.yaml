@@ -69,6 +69,12 @@ container:
     - --peers={{ include "tiflow.peers" . }}
     - --raft-port=10242
     {{- end }}
+    {{- if not .Values.security.insecure }}
+    {{- /* not in the ConfigMap: an old pod that restarts during an upgrade would lack the files of new tokens */}}
+    {{- range $purpose, $token := include "tiflow.tokens" . | fromYaml }}
+    - {{ printf "--tokens=%s:%s:/keys/%s:%s" .name .role $purpose (join "," .projects) | trimSuffix ":" | quote }}
+    {{- end }}
+    {{- end }}
     - --log-level={{ $.values.logLevel }}
   env:
     - name: POD_NAME
@@ -124,9 +130,9 @@ spec:
           - secret:
               name: {{ include "tiflow.secret" (list . "ca") | quote }}
               items: [{key: tls.crt, path: ca.crt}, {key: tls.key, path: ca.key}]
-          {{- range $purpose, $_ := include "tiflow.tokens" . | fromYaml }}
+          {{- range $purpose, $token := include "tiflow.tokens" . | fromYaml }}
           - secret:
-              name: {{ include "tiflow.secret" (list $.root $purpose) | quote }}
+              name: {{ quote $token.secret }}
               items: [{key: token, path: {{ $purpose }}}]
           {{- end }}
     {{- end }}

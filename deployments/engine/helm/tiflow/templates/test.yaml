@@ -8,7 +8,10 @@ kind: Pod
 {{- define "tiflow.testPod" }}
 {{- $hasExecutors := false }}
 {{- range include "tiflow.groups" .root | fromYaml }}
+{{- /* the job belongs to the project default */}}
+{{- if has "default" ((.dedicated).projects | default .projects | default (list "default")) }}
 {{- $hasExecutors = or $hasExecutors .replicas .autoscaling.enabled }}
+{{- end }}
 {{- end }}
 token: test
 annotations:

@@ -128,7 +128,7 @@
 {{- fail (printf "%s.autoscaling.minReplicas = %v: must be at most maxReplicas, which is %v" .key .autoscaling.minReplicas .autoscaling.maxReplicas) }}
 {{- end }}
 {{- if not (or $.Values.results.store $.Values.results.acceptReruns) }}
-{{- fail (printf "%s.autoscaling: tasks would run twice if their large results are lost when an executor is removed; set results.store, or results.acceptReruns = true (docs/operate/kubernetes.md)" .key) }}
+{{- fail (printf "%s.autoscaling: tasks would run twice if their large results are lost when an executor is removed; set %sresults.acceptReruns = true (docs/operate/kubernetes.md)" .key (empty .projects | ternary "results.store, or " "")) }}
 {{- end }}
 {{- end }}
 {{- end }}
