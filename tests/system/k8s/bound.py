@@ -54,11 +54,11 @@ def run_two_projects(release: Release) -> None:
             printf {_mark(project)}-secret | tiflow secret put {project}/password
             export TIFLOW_PROJECT={project}
             tiflow deploy
-            tiflow job run --detach --id {project}-flow tenant/flow {_mark(project)}
-            tiflow job run --id {project}-task tenant/produce {_mark(project)} --output /dev/null
+            tiflow job run --detach --id flow tenant/flow {_mark(project)}
+            tiflow job run --id task tenant/produce {_mark(project)} --output /dev/null
         """)
     for project in OTHER:
-        script = f"tiflow job get {project}-flow | grep 'waits for.*signal go'"
+        script = f"tiflow job get {project}:flow | grep 'waits for.*signal go'"
         until(f"the steps of {project}", partial(release.shell_on_master, script), WAIT_S)
 
 
@@ -95,7 +95,7 @@ def refuse_the_key_and_the_token_of_the_other_group(release: Release) -> None:
 def lose_a_pod_and_its_volume(release: Release) -> None:
     """The pod is the only one of its group, so it has produced all results of its project."""
     pod, project = next(iter(PODS.items()))
-    read = f"tiflow job results {project}-task --json"
+    read = f"tiflow job results {project}:task --json"
     before = release.shell_on_master(read)
     volumes = release.pods()[pod]["spec"]["volumes"]
     (claim,) = (one["persistentVolumeClaim"]["claimName"] for one in volumes if "persistentVolumeClaim" in one)
@@ -110,9 +110,9 @@ def lose_a_pod_and_its_volume(release: Release) -> None:
     log(f"deleted {pod} and {claim}")
 
     if len(before) < 1 << 20 or release.shell_on_master(read) != before:
-        raise Failed(f"the large result of {project}-task must stay the same; it had {len(before)} characters")
+        raise Failed(f"the large result of {project}:task must stay the same; it had {len(before)} characters")
     for one in OTHER:
-        job = f"{one}-flow"
+        job = f"{one}:flow"
         script = f"tiflow job signal {job} go >&2; tiflow job wait {job} >&2; tiflow job results {job} -o jsonl"
         if (result := json.loads(release.shell_on_master(script)))["value"] is not True:
             raise Failed(f"the large result of a step of {job} has changed: {result}")

@@ -34,7 +34,7 @@ def main(project: str, uid: str, name: str) -> None:
     requests = (
         FindBlobs(project, blobs),
         ReadBlobs(uid, project, blobs),
-        ReadResult(f"{project}-task", 0, 0),
+        ReadResult(f"{project}:task", 0, 0),
         GetTrial(uid, f"{project}:tenant", "", ("tasks:produce",)),
         IssueCertificate(name, "127.0.0.1", public_key_of(Path(KEY))),
     )
