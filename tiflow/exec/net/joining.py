@@ -16,6 +16,7 @@ from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import OWN_TLS
 from tiflow.errors import (
     FailedPrecondition,
+    Internal,
     InvalidArgument,
     OutcomeUnknown,
     PermissionDenied,
@@ -248,7 +249,7 @@ class Enrollment:
             )
         try:
             self._request(MasterChannel(masters, CALL_S, tls=tls, token=token), self._config.name, "executor_joined")
-        except Unauthenticated as error:
+        except (Unauthenticated, Internal) as error:  # an older leader fails on a token that only a follower has
             if tokens.authority_of(token):
                 raise
             # a token from `--offline`, which the masters learn one by one while this executor already starts

@@ -12,7 +12,7 @@ from tests.support.principals import named
 from tests.unit.exec.fake_leader import eventually
 from tiflow.config.executor import ExecutorConfig
 from tiflow.config.security import ExecutorSecurity
-from tiflow.errors import Unauthenticated
+from tiflow.errors import Internal, Unauthenticated
 from tiflow.exec.net import joining
 from tiflow.security import certificates, tokens
 
@@ -59,7 +59,7 @@ def test_an_executor_waits_until_the_masters_know_its_offline_token(tmp_path: Pa
     authority = certificates.Authority(certificates.create_authority(own, days=9), own / "ca-key.pem")
     token.touch(0o600)
     token.write_text(tokens.new_token())
-    refusals = [Unauthenticated("the token is unknown")]
+    refusals = [Internal("KeyError"), Unauthenticated("the token is unknown")]
 
     def request(*_: object) -> None:
         if refusals:

@@ -15,6 +15,7 @@ from tiflow.errors import (
     NotFound,
     PermissionDenied,
     Unauthenticated,
+    Unavailable,
 )
 from tiflow.master.context import Context
 from tiflow.rpc.api.access import GetAuthority, IssueCertificate
@@ -58,6 +59,8 @@ class JoinService:
         state = await self._context.read()
         revoked_names = state.revoked_names
         principal = self._authenticator.check(principal)  # it may have been revoked in the meantime
+        if principal.role == JOIN and principal.proof_id not in self._authenticator.tokens:
+            raise Unavailable("the token is in the settings of a follower, but not of the leader")
         key_digest = hashlib.sha256(request.public_key).digest()
         revoked_at_ms = revoked_names[name].at_ms if name in revoked_names else 0
         if principal.proof == RENEWAL and principal.expires_at_ms <= self._proposer.wall_ms():
