@@ -286,11 +286,11 @@ def _is_ip_address(host: str) -> bool:
 
 
 def _parse_token_option(text: str) -> dict[str, Any]:
-    parts = text.split(":", 3)
+    parts = text.split(":", 2)
     if len(parts) < 3:  # the error omits the value, which may be a token
         raise InvalidArgument("--tokens: must be NAME:ROLE:FILE, for example prometheus:metrics:/etc/metrics-token")
-    projects = parts[3].split(",") if parts[3:] and parts[3] else []
-    return {"name": parts[0], "role": parts[1], "file": parts[2], "projects": projects}
+    role, _, projects = parts[1].partition("=")
+    return {"name": parts[0], "role": role, "file": parts[2], "projects": projects.split(",") if projects else []}
 
 
 def _check_name(name: str, key: str) -> str:

@@ -75,9 +75,9 @@ services:
       - --tokens=ops:admin:/keys/ops.token
       - --tokens=prometheus:metrics:/keys/prometheus.token
       # A variable such as TIFLOW_EXECUTOR_0_PROJECTS=payroll,research binds that executor to these projects.
-      - --tokens=executor-0:join:/keys/executor-0.token${TIFLOW_EXECUTOR_0_PROJECTS:+:}${TIFLOW_EXECUTOR_0_PROJECTS:-}
-      - --tokens=executor-1:join:/keys/executor-1.token${TIFLOW_EXECUTOR_1_PROJECTS:+:}${TIFLOW_EXECUTOR_1_PROJECTS:-}
-      - --tokens=executor-2:join:/keys/executor-2.token${TIFLOW_EXECUTOR_2_PROJECTS:+:}${TIFLOW_EXECUTOR_2_PROJECTS:-}
+      - --tokens=executor-0:join${TIFLOW_EXECUTOR_0_PROJECTS:+=}${TIFLOW_EXECUTOR_0_PROJECTS:-}:/keys/executor-0.token
+      - --tokens=executor-1:join${TIFLOW_EXECUTOR_1_PROJECTS:+=}${TIFLOW_EXECUTOR_1_PROJECTS:-}:/keys/executor-1.token
+      - --tokens=executor-2:join${TIFLOW_EXECUTOR_2_PROJECTS:+=}${TIFLOW_EXECUTOR_2_PROJECTS:-}:/keys/executor-2.token
     networks: [default, database]
     environment:
       # the driver reads the password from this file

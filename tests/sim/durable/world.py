@@ -66,6 +66,7 @@ class Session:
     def __init__(self, name: str) -> None:
         self.name = self.executor_uid = name
         self.closed = self.draining = False
+        self.exposure = None
         self.requests: deque[pb.StepCall] = deque()
         self.replies: deque[pb.StepAnswer] = deque()
 

@@ -122,7 +122,7 @@ def test_a_variable_binds_the_token_of_one_executor(name: str, monkeypatch: pyte
     monkeypatch.setenv(f"TIFLOW_EXECUTOR_{last}_PROJECTS", "a,b")
     done = run(tool("venv/bin/docker-compose"), "-f", str(COMPOSE / f"{name}.yaml"), "config", "--format", "json")
     services = json.loads(done.stdout)["services"]
-    options = [one.removeprefix("--tokens=") for one in services["server-master-0"]["entrypoint"] if ":join:" in one]
+    options = [one.removeprefix("--tokens=") for one in services["server-master-0"]["entrypoint"] if ":join" in one]
 
     tokens = load_master(None, tokens=options).security.tokens
 

@@ -48,9 +48,9 @@ from tiflow.cli.common.command import command, only_on_linux
 @click.option("--key-path", metavar="FILE", help="Private key of the certificate (PEM).")
 @click.option(
     "--tokens",
-    metavar="NAME:ROLE:FILE[:PROJECTS]",
+    metavar="NAME:ROLE:FILE",
     multiple=True,
-    help="Accept the token in FILE; may be repeated. PROJECTS has commas. See `tiflow token create --offline`.",
+    help="Accept the token in FILE; may be repeated. ROLE=a,b limits it to projects. See `tiflow token create --offline`.",
 )
 @click.option(
     "--open-join/--no-open-join",

@@ -48,10 +48,11 @@ async def test_a_dry_run_names_the_archived_job_that_has_done_its_work(monkeypat
     archived = cluster[uid]
     cluster.advance(5_000)
     monkeypatch.setattr(handlers.starts, "admit_spec", AsyncMock(return_value=admitted))
-    context = Mock(state=cluster.state, read=AsyncMock(), archive=Mock(with_id=AsyncMock(return_value=archived)))
+    context = Mock(state=cluster.state, archive=Mock(with_id=AsyncMock(return_value=archived)))
+    context.read = AsyncMock(return_value=cluster.state)
     context.proposer = SimpleNamespace(dry_run=cluster.run, wall_ms=lambda: cluster.clock.wall_ms)
 
-    info = await handlers.JobService(context).check_job(CheckJob(JobSpec("order")), Mock())
+    info = await handlers.JobService(context).check_job(CheckJob(JobSpec("order")), Mock(principal=Mock(author="")))
 
     assert (info.id, info.waiting) == ("order", ())
 

@@ -20,7 +20,8 @@ export const usedSlots = (one) => Math.min(one.slots, one.running);
 const usedShare = (one, resource) => usedOf(one, resource) / one.capacity[resource] || 0;
 export const labelsOf = (one) => Object.entries(one.labels).map((pair) => pair.join("="));
 
-export function dedicationOf({ dedicated_projects: projects, dedicated_label: label, bound_projects: bound, labels }) {
+export function dedicationOf(one) {
+  const { dedicated_projects: projects, dedicated_label: label, bound_projects: bound, labels } = one;
   if (!projects.length && !label) return "";
   if (bound.length && !label && bound.length === projects.length) return `Bound to ${bound.join(", ")}`;
   let text = bound.length ? `Bound to ${bound.join(", ")}, and dedicated to tasks` : "Dedicated to tasks";

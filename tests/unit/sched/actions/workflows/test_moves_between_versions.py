@@ -39,10 +39,10 @@ FIELDS: dict[type[Struct], tuple[str, str]] = {
         "is_alone attempts role has_turn is_paused missing_inputs start_at_ms retry_at_ms avoid_until_ms "
         "deadline_at_ms expires_at_ms stop cleanup_from gang_outcome outcome started_at_ms ended_at_ms "
         "failed_revision archive_at_ms notes retry_token reported_failures has_reported_success repeats "
-        "spare_at_ms hold excused_failures",
+        "spare_at_ms hold excused_failures author",
     ),
     CallRequest: (
-        "function arguments preview limit_keys overrides blobs digest origins",  # the origins come from the workflow
+        "function arguments preview limit_keys overrides blobs digest origins author",  # the last two from the workflow
         "id project by items unique delay_ms start_at_ms key client client_ttl_ms cause schedule scheduled "
         "is_replayed handlers",
     ),
