@@ -33,6 +33,8 @@ _CLASSES = {
 
 
 def _refusal(name: str) -> errors.PermissionDenied:
+    if name.startswith("tiflow.python.pickling.script."):
+        name = "a class or a function from the job's script"
     return errors.PermissionDenied(
         f"loading {errors.escape(name):.200} could run code of the job's author, who has fewer rights than you; pass "
         "pickles=True to this method or to tiflow.connect if you trust the author, or pickles=False for a JSON copy"

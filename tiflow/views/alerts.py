@@ -215,8 +215,8 @@ def _maintenance(overview: ClusterOverview) -> Iterator[Alert]:
         names = ", ".join(sorted(overview.unbound_executors))
         first, projects = min(overview.unbound_executors.items())
         text = (
-            f"dedicated, but not bound: {names}; root there can reach all projects, so drain each, and let it join "
-            "again with an empty data directory and a new token"
+            f"dedicated, but not bound: {names}; root there can reach all projects, so drain each, let it join "
+            "again with an empty data directory and a new token, and undo the drain"
         )
         command = f"tiflow token create {first} --role executor --project {' --project '.join(projects)}"
         yield Alert(INFO, "projects", text, command, subject="unbound executors")

@@ -28,7 +28,9 @@ def test_a_job_says_why_it_is_kept_out(cluster: Cluster):
     assert (
         plain.info().explanations[0].reason == "1 of 1 executors are dedicated to tasks with the selector group=gpu"
     )
-    assert foreign.info().explanations[0].reason == "1 of 1 executors are dedicated to other projects"
+    assert (
+        foreign.info().explanations[0].reason == "1 of 1 executors are dedicated to other projects, or bound to them"
+    )
 
 
 def test_the_list_shows_the_dedication_but_no_foreign_project(cluster: Cluster):

@@ -357,3 +357,12 @@ def test_a_certificate_ends_when_the_settings_bind_its_token(world: World):
     unbound = world.callers.certificate(Principal(EXECUTOR, "new-2", joined_with=token_id, bound_at_ms=1))
 
     assert is_refused(world.callers.client(unbound))
+
+
+def test_a_join_token_that_the_masters_do_not_know_can_be_revoked(world: World):
+    key = world.callers.certificate(Principal(EXECUTOR, "restored", joined_with="ab" * 6, bound_at_ms=1))
+    world.open(key, uid="restored", dedicated_projects=["nothing"])
+
+    world.admin.tokens.revoke("ab" * 6)
+
+    eventually(lambda: is_refused(world.callers.client(key)))

@@ -221,13 +221,17 @@ def test_a_job_with_replaced_arguments_answers_only_a_repeat_of_its_start(site: 
     job.cancel()
 
 
-def test_a_caller_cannot_answer_the_idempotency_key_of_somebody_else(site: Site):
-    token = keyed_token(uuid4().hex, 1)  # what the REST API derives from a key, a sender and the content
+@pytest.mark.parametrize("mark", "=#@")
+def test_a_caller_cannot_answer_the_idempotency_key_of_somebody_else(site: Site, mark: str):
+    key = uuid4().hex
+    token = keyed_token(key, 1)  # what the REST API derives from a key, a sender and the content
+    forged = f"{key}{mark}1"  # each kind of token leaves its receipt under the same key
 
-    def start(client: Any, value: str) -> int:
-        return client.services.masters.call(call_of("echo", value, new_id=f"keyed-{value}", token=token)).uid
+    def start(client: Any, value: str, token: str) -> int:
+        return client.services.masters.call(call_of("echo", value, new_id=f"{value}-{key}", token=token)).uid
 
-    assert start(site.client, "forged") == start(site.client, "forged") != start(site.admin, "honest")
+    first = start(site.client, "forged", forged)
+    assert first == start(site.client, "forged", forged) != start(site.admin, "honest", token)
 
 
 def test_a_celery_message_of_a_caller_cannot_take_over_an_idempotency_key(site: Site):

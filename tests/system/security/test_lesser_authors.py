@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import os
 import pickle
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date
@@ -14,8 +15,10 @@ from typing import Any
 import pytest
 
 import tiflow
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tiflow.errors import FailedPrecondition, PermissionDenied, RemoteError
+from tiflow.rpc.api.published import Publish
+from tiflow.spec.published import Author, ValueBatch
 
 REFUSAL = "os.makedirs.*pickles=True"
 APP = """
@@ -151,6 +154,17 @@ def test_standard_values_and_the_text_of_an_exception_arrive(ada: Ada, loaded: l
     with pytest.raises(RemoteError, match=f"ValueError.*sold out.*{REFUSAL}"):
         jobs["failed"].result()
     assert not loaded
+
+
+def test_a_lesser_user_cannot_publish_for_the_job_of_an_administrator(ada: Ada):
+    with ada.cluster.client():
+        job = tiflow.task(lambda: time.sleep(600)).start()
+    task = eventually(lambda: [one for one in ada.admin.admin.executor_tasks("e1") if one.job_id == job.id])[0]
+    request = Publish(ValueBatch(Author(job.id, 1, "", task.placement), 1, (("news", b"forged"),)))
+
+    with pytest.raises(PermissionDenied, match="whose author has more rights"):
+        ada.cluster.client(token=ada.token).services.masters.call(request)
+    job.cancel()
 
 
 def test_a_task_reads_with_the_rights_of_its_author(ada: Ada):

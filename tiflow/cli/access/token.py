@@ -166,7 +166,7 @@ def _show_executors(ids: list[str], *, asks: bool, keeps: bool) -> None:
     """Name the executors that have joined with these tokens. With `asks`, end the command unless the user agrees."""
     client = connect()
     patterns = [one.name for one in client.tokens.list() if one.id in ids and one.role == "join"]
-    executors = client.admin.executors() if patterns else ()
+    executors = [one for one in client.admin.executors() if one.state != "gone"]
     for one in executors:
         if not one.joined_with and any(covers_name(one.name, pattern) for pattern in patterns):
             remedy = f"`tiflow token revoke --certificates {one.name}` locks it out"

@@ -50,7 +50,7 @@ from tiflow.cli.common.command import command, only_on_linux
     "--tokens",
     metavar="NAME:ROLE:FILE",
     multiple=True,
-    help="Accept the token in FILE; may be repeated. ROLE=a,b limits it to projects. See `tiflow token create --offline`.",
+    help="Accept a token from `tiflow token create --offline`; may be repeated. ROLE=a,b limits its projects.",
 )
 @click.option(
     "--open-join/--no-open-join",

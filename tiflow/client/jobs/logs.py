@@ -90,7 +90,7 @@ def read_logs(
             if unanswered is not None:
                 raise unanswered
             executors = masters.call(ListExecutors(), wait=wait)
-            gone = [executor.name for executor in executors if executor.state == "gone"]
+            gone = {one.name for one in executors} - {one.name for one in executors if one.state != "gone"}
             task = _task(masters, id, request, wait)
             if task is None and request.index:
                 # This raises NotFound if the task does not exist.

@@ -15,7 +15,9 @@ from tiflow.master.context import Context
 from tiflow.master.translation import published
 from tiflow.master.views.published import has_value, page_of
 from tiflow.rpc.api.published import GetCheckpoint, Publish, WatchValues
-from tiflow.security.principal import CALLER, TASK, Caller
+from tiflow.sched.actions.authors import author_of
+from tiflow.sched.actions.lookup import call_with_fence
+from tiflow.security.principal import CALLER, TASK, USER, Caller, may_do_more
 from tiflow.spec.published import CHECKPOINTS, NEWEST, Author, ValuePage, outdated
 
 
@@ -25,6 +27,10 @@ class ValueService:
 
     async def publish(self, request: Publish, caller: Caller) -> None:
         _check_own(request.batch.author, caller)
+        state, principal = self._context.state, caller.principal
+        call = call_with_fence(state, request.batch.author.fence) if principal.kind == USER else None
+        if call is not None and may_do_more(author_of(state, call), principal.rights):  # its readers trust its author
+            raise PermissionDenied(f"{principal} may not publish values for a job whose author has more rights")
         await self._context.proposer.propose(published.take, request.batch)
 
     async def get_checkpoint(self, request: GetCheckpoint, caller: Caller) -> bytes:

@@ -4,6 +4,7 @@ A request that is missing here is refused, whatever its `Right` says, and so is 
 has its default. `tiflow.master.admission.data_calls` checks the contents of calls and signals.
 """
 
+import re
 from functools import cache
 from typing import Any
 
@@ -37,6 +38,7 @@ FIELDS: dict[type, str] = {
     ChangeJobs: "action filter cutoff cursor dry_run reason force running same_version queued_for signal",
 }
 BULK_ACTIONS = ("cancel", "retry", "run_now", "signal")
+_match_token = re.compile(r"([0-9a-f]{32})([#=@][0-9]{1,15})").fullmatch  #: see `starting.token_of`
 
 
 def check_request(principal: Principal, request: Any) -> None:
@@ -56,13 +58,15 @@ def check_request(principal: Principal, request: Any) -> None:
 
 
 def with_own_token(state: State, principal: Principal, request: StartCall) -> StartCall:
-    """Tie the token of a start with an `Idempotency-Key` to its sender. Such tokens can be guessed, so a caller could
+    """Tie the token of a start to its sender. The token of an `Idempotency-Key` can be guessed, so a caller could
     otherwise leave a receipt that answers somebody else's request with its own job."""
-    key, mark, digest = request.token.partition("=")
-    has_receipt = names.key_of(names.project_in(request.new_id), key) in state.receipts
-    if not mark or has_receipt or state.cluster_row.format < 5:  # a repeat must find what earlier masters have stored
+    found = _match_token(request.token)
+    if found is None or found[2] == "@0" or state.cluster_row.format < 5:  # the sweep of an outbox shares its tokens
         return request
-    return replace(request, token=f"{derive_key(key, principal.name, *principal.projects)}={digest}")
+    receipt = state.receipts.get(names.key_of(names.project_in(request.new_id), found[1]))
+    if receipt is not None and receipt.number == int(found[2][1:]):  # a repeat finds what earlier masters have stored
+        return request
+    return replace(request, token=derive_key(found[1], principal.name, *principal.projects) + found[2])
 
 
 @cache

@@ -647,7 +647,7 @@ def _sentence(one: Filter, alive: int) -> str:
         case "version":
             return f"{removed} have failed {one.wants}"
         case "project":
-            return f"{removed} are dedicated to other projects"
+            return f"{removed} are dedicated to other projects, or bound to them"
         case "dedicated":
             labels = one.wants.removeprefix(_NOT_DEDICATED)
             return f"{removed} are dedicated to tasks with the selector {labels}"

@@ -112,6 +112,9 @@ class TokenService:
     async def revoke_token(self, request: RevokeToken, caller: Caller) -> TokenInfo:
         await self._context.read()
         token = self._authenticator.tokens.get(request.id)
+        joined = next((one for one in self._context.state.executors.values() if one.joined_with == request.id), None)
+        if token is None and joined is not None:  # it has expired long ago, or is newer than a restored backup
+            token = AccessToken(request.id, b"", joined.name, JOIN)
         if token is None:
             raise NotFound(f"token {request.id} not found; `tiflow token list` lists the tokens")
         if token.role == JOIN:

@@ -42,7 +42,7 @@ FIELDS: dict[type[Struct], tuple[str, str]] = {
         "spare_at_ms hold excused_failures author",
     ),
     CallRequest: (
-        "function arguments preview limit_keys overrides blobs digest origins author",  # the last two from the workflow
+        "function arguments preview limit_keys overrides blobs digest origins author",  # the last two: the workflow's
         "id project by items unique delay_ms start_at_ms key client client_ttl_ms cause schedule scheduled "
         "is_replayed handlers",
     ),
