@@ -1,5 +1,6 @@
 """`tiflow job signal`."""
 
+import math
 from typing import Any
 
 import click
@@ -12,7 +13,7 @@ from tiflow.cli.common.output import print_outcome
 from tiflow.cli.job.bulk import change_all, is_bulk, print_result
 from tiflow.cli.job.records import AnsweredRequest, SentSignal
 from tiflow.cli.job.selection import Action, all_options, select, wanted_jobs
-from tiflow.client.jobs.signals import bulk_signal
+from tiflow.client.jobs.signals import Message, bulk_signal
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.rpc.api.bulk import ChangeJobs
@@ -84,7 +85,7 @@ def _signal_one(job_id: str, name: str, text: str | None, key: str | None, ask: 
         print_outcome(SentSignal(job_id, name), f"sent signal {name} to job {job_id}")
         return
     try:
-        reply = decode_plain(finish(job._ask(name, value, key, None)))
+        reply = decode_plain(finish(Message(connect(), job.id, job.uid, name, value, key, math.inf).ask()))
     except NoJson as error:
         raise FailedPrecondition(f"the reply has no JSON form: {error}; use Job.ask in Python") from None
     print_outcome(AnsweredRequest(job_id, name, reply), json.encode(reply).decode())

@@ -54,7 +54,9 @@ class InputFuture(future.Future[Any]):
 
     is_input = False  #: whether a call waits for it
     outcome: bytes | StoredValue | None = None  #: what the call returned; not kept if the value is immutable
-    loads: Callable[..., Any] = pickle.loads  #: any other function means that no call may receive `outcome` unchecked
+    #: Any other function means that no call may receive `outcome` unchecked. In a task's own environment, this is not
+    #: a built-in function, and would bind as a method.
+    loads: Callable[..., Any] = staticmethod(pickle.loads)
 
     def fetch_deferred(self) -> None:
         """Fetch the result if it was left in the cluster, so that `outcome` is no longer a `StoredValue`."""

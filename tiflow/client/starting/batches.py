@@ -28,7 +28,6 @@ from tiflow.errors import (
     Unavailable,
 )
 from tiflow.python import running
-from tiflow.python.many import raise_partly_started
 from tiflow.python.pickling.exact_digests import earlier_digests
 from tiflow.python.runner import refuse_in_workflow
 from tiflow.rpc.api import codec
@@ -210,6 +209,8 @@ def start_many(
         _send_rows(batch, add, rows)
     except BaseException as error:
         batch.release()
+        from tiflow.python.many import raise_partly_started  # only a start that fails needs it
+
         raise_partly_started(error, batch.started, batch.uncertain)
         raise
     return [batch.started[position] for position in range(len(batch.started))]

@@ -17,7 +17,6 @@ from tiflow.client.starting.batches import NewJob, StartBatch, check_imported, s
 from tiflow.errors import InvalidArgument
 from tiflow.python import middleware
 from tiflow.python.encoding import JSON, call_item, is_pickled, json_item, plain_arguments
-from tiflow.python.many import rows_of
 from tiflow.python.pickling.exact_digests import exact_digest
 from tiflow.python.previews import Described, describe_arguments
 from tiflow.python.runner import (
@@ -51,7 +50,7 @@ if TYPE_CHECKING:
     from tiflow.client.shipping import data, packed_calls, ship
     from tiflow.client.shipping.uploads import Upload
     from tiflow.client.starting import encoding, new_jobs
-    from tiflow.python import calls
+    from tiflow.python import calls, many
     from tiflow.python.pickling import app_classes, pickler
     from tiflow.spec.deployed import json_arguments
 else:  # a call with small, plain arguments needs none of them, and they would double the cost of the first call
@@ -61,6 +60,7 @@ else:  # a call with small, plain arguments needs none of them, and they would d
     packed_calls = Deferred("tiflow.client.shipping.packed_calls")
     ship = Deferred("tiflow.client.shipping.ship")
     calls = Deferred("tiflow.python.calls")
+    many = Deferred("tiflow.python.many")
     app_classes = Deferred("tiflow.python.pickling.app_classes")
     pickler = Deferred("tiflow.python.pickling.pickler")
     json_arguments = Deferred("tiflow.spec.deployed.json_arguments")
@@ -172,7 +172,7 @@ class NamedFunction:
 
     def start_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> list[Job[Any]]:
         """Start a separate job for each item of the iterables, and return the jobs. See `Task.start_many`."""
-        rows = rows_of(iterables, self._options)
+        rows = many.rows_of(iterables, self._options)
         return start_many(self._client, lambda batch, args: self._add(batch, args, dict(kwargs)), rows)
 
     async def astart_many(self, /, *iterables: Iterable[Any], **kwargs: Any) -> list[Job[Any]]:

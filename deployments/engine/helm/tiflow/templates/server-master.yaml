@@ -72,7 +72,7 @@ container:
     {{- if not .Values.security.insecure }}
     {{- /* not in the ConfigMap: an old pod that restarts during an upgrade would lack the files of new tokens */}}
     {{- range $purpose, $token := include "tiflow.tokens" . | fromYaml }}
-    - {{ printf "--tokens=%s:%s:/keys/%s:%s" .name .role $purpose (join "," .projects) | trimSuffix ":" | quote }}
+    - {{ printf "--tokens=%s:%s:/keys/%s" .name (printf "%s=%s" .role (join "," .projects) | trimSuffix "=") $purpose | quote }}
     {{- end }}
     {{- end }}
     - --log-level={{ $.values.logLevel }}
