@@ -16,7 +16,7 @@ from tests.support.cluster import Cluster, eventually
 DATABASE = """
 import sqlalchemy as sa, tiflow
 engine = sa.create_engine("sqlite:///{path}", connect_args={{"timeout": 60}})
-outbox = tiflow.sqlalchemy.Outbox(engine, sa.MetaData(), key="secret")
+outbox = tiflow.sqlalchemy.Outbox(engine, sa.MetaData(), key="secret", data_only=False)  # some rows need pickles
 """
 TASKS = """
 import database, tiflow.outbox.relay

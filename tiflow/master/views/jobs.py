@@ -61,7 +61,7 @@ def job_info(state: State, job: Call) -> JobInfo:
             warnings += cleanup_warnings(state, job)
 
     failed_input, failed_input_task, failed_input_exit_code = "", 0, 0
-    if (job.outcome or job.stop) and not (job.started_at_ms or job.missing_inputs):
+    if state.inputs and (job.outcome or job.stop) and not (job.started_at_ms or job.missing_inputs):
         failed_input, failed_input_task, failed_input_exit_code = _failed_input(state, job)
 
     started_at_ms = job.started_at_ms or None

@@ -23,7 +23,7 @@ def author_of(state: State, call: Call) -> str:
     """Return the author of a call, including the code of its running or next attempt."""
     author, template = call.recorded_author, template_of(state, call)
     if template is not None:
-        return lesser_author(author, template.author)
+        return author if author == template.author else lesser_author(author, template.author)
     app = state.apps.get(call.request.function.partition("/")[0])
     if app is not None:  # a deploy has removed the function, but an earlier version supplies its `on_failure`
         for version in app.versions:
