@@ -108,7 +108,8 @@ def test_a_login_stores_nothing_until_the_upgrade_is_final():
 def test_without_a_leader_a_login_is_short_and_can_only_read(cluster: Cluster):
     token = cluster.admin_token()
     earlier = Browser(cluster, token)
-    eventually(lambda: earlier.statuses() == {200})
+    eventually(lambda: earlier.statuses() == {200})  # a follower that lags behind asks the leader
+    eventually(lambda: len({status.applied_index for status in cluster.status().values()}) == 1)
     for name in ("m2", "m3"):
         cluster.kill(name)
 
