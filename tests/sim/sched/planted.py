@@ -230,7 +230,7 @@ PLANTS = {
         changes=_CALLS | {"functions": ("rated",)},
     ),
     "plain-call-ignores-dedication": Plant(
-        (Edit(fit, "mismatch", " and executor.dedication is None", ""),),
+        (Edit(fit, "mismatch", " or executor.dedication is not None", ""),),
         changes=_CALLS | {"functions": ("plain",), "has_dedications": True},
     ),
     "fraction-spans-devices": Plant(
