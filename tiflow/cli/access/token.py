@@ -166,12 +166,12 @@ def _show_executors(ids: list[str], *, asks: bool, keeps: bool) -> None:
     """Name the executors that have joined with these tokens. With `asks`, end the command unless the user agrees."""
     client = connect()
     patterns = [one.name for one in client.tokens.list() if one.id in ids and one.role == "join"]
-    executors = [one for one in client.admin.executors() if one.state != "gone"]
+    executors = client.admin.executors()
     for one in executors:
         if not one.joined_with and any(covers_name(one.name, pattern) for pattern in patterns):
             remedy = f"`tiflow token revoke --certificates {one.name}` locks it out"
             echo(f"warning: the certificate of {one.name} does not name its token, so it stays; {remedy}", err=True)
-    names = ", ".join(sorted({one.name for one in executors if one.joined_with in ids}))
+    names = ", ".join(sorted({one.name for one in executors if one.joined_with in ids and one.state != "gone"}))
     if not names:
         return
     echo(f"these executors {'stay' if keeps else 'are locked out, and their tasks stop'}: {names}", err=True)
