@@ -60,9 +60,10 @@ def cluster() -> Iterator[Cluster]:
 def test_a_logout_ends_copies_and_streams_on_all_masters_but_not_the_token(cluster: Cluster):
     admin = cluster.client()
     token, job = admin.tokens.create("ada", "submitter"), Http.of(cluster)("POST", "jobs", {"argv": ["true"]})
-    listed = admin.tokens.list()
     browser, other = Browser(cluster, token), Browser(cluster, token)
-    assert (browser.statuses(), browser.send()[1]["role"], admin.tokens.list()) == ({200}, "submitter", listed)
+    assert (browser.statuses(), browser.send()[1]["role"]) == ({200}, "submitter")
+    # The masters of a new cluster may still be adding their own tokens.
+    assert [one.name for one in admin.tokens.list() if one.by not in cluster.masters] == ["ada"]
 
     with browser.open(f"GET /api/v1/jobs/{job['id']}/results?follow=true", "m3") as stream:
         browser.send("POST /logout", "m2")
