@@ -16,7 +16,7 @@ from tests.support.cluster import Cluster, eventually
 DATABASE = """
 import sqlalchemy as sa, tiflow
 engine = sa.create_engine("sqlite:///{path}", connect_args={{"timeout": 60}})
-outbox = tiflow.sqlalchemy.Outbox(engine, sa.MetaData(), key="secret", data_only=False)  # some rows need pickles
+outbox = tiflow.sqlalchemy.Outbox(engine, sa.MetaData(), key="secret", data_only={data_only})
 """
 TASKS = """
 import database, tiflow.outbox.relay
@@ -58,11 +58,11 @@ database.outbox.table.create(database.engine, checkfirst=True)
 
 
 class App:
-    def __init__(self, cluster, directory):
+    def __init__(self, cluster, directory, data_only):
         self.client, self.path = cluster.client(), directory / "shop.db"
         self.root = write_app(directory / "app", TASKS)
         self._env = os.environ | cluster.client_environment() | {"TIFLOW_APP": "team:shop"}
-        (self.root / "database.py").write_text(DATABASE.format(path=self.path))
+        (self.root / "database.py").write_text(DATABASE.format(path=self.path, data_only=data_only))
         self.write("")
         cluster.let_tasks_change(self.path)
         self.client.projects.set("team")
@@ -89,7 +89,13 @@ class App:
 @pytest.fixture(scope="module")
 def app(tmp_path_factory):
     with Cluster(masters=1, executors=1, tls=True) as cluster:
-        yield App(cluster, tmp_path_factory.mktemp("outbox"))
+        yield App(cluster, tmp_path_factory.mktemp("outbox"), data_only=True)
+
+
+@pytest.fixture(scope="module")
+def app_with_pickles(tmp_path_factory):
+    with Cluster(masters=1, executors=1, tls=True) as cluster:
+        yield App(cluster, tmp_path_factory.mktemp("outbox"), data_only=False)
 
 
 def test_a_script_and_its_forked_child_deliver_before_they_exit(app):
@@ -111,7 +117,8 @@ def test_a_script_and_its_forked_child_deliver_before_they_exit(app):
     assert [app.job(id).result() for id in ("before", "parent", "child")] == [900_000, 1, 2]
 
 
-def test_the_sweeper_starts_keeps_or_reports_each_row(app):
+def test_the_sweeper_starts_keeps_or_reports_each_row(app_with_pickles):
+    app = app_with_pickles
     app.write("""
         import time
         from unittest import mock
@@ -145,7 +152,8 @@ def test_the_sweeper_starts_keeps_or_reports_each_row(app):
     assert [app.job(id).result() for id in ("expired", "delayed")] == [1, 1]
 
 
-def test_a_row_whose_id_belongs_to_another_call_is_kept_until_the_id_is_free(app):
+def test_a_row_whose_id_belongs_to_another_call_is_kept_until_the_id_is_free(app_with_pickles):
+    app = app_with_pickles
     app.write('commit(measure.options(id="refund"), {"a"})')
     assert app.job("refund").result() == 1
 
@@ -180,7 +188,7 @@ def test_a_row_that_outlives_its_job_does_not_start_again(app):
 
 
 def test_a_deploy_refuses_a_short_default_keep(app, tmp_path):
-    root = write_app(tmp_path, DATABASE.format(path=app.path), settings='defaults = { keep = "1h" }')
+    root = write_app(tmp_path, DATABASE.format(path=app.path, data_only=True), settings='defaults = { keep = "1h" }')
 
     with pytest.raises(tiflow.errors.InvalidArgument, match=r"defaults\.keep = 3600s"):
         app.client.apps.deploy(root, dry_run=True)

@@ -34,7 +34,7 @@ from tiflow.rpc.api.bulk import BulkSignal, ChangeJobs
 from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.api.starts import StartCall, StartJobs, SubmitJob
 from tiflow.rpc.api.workflows import SendSignal
-from tiflow.spec.idempotency_keys import keyed_token
+from tiflow.spec.idempotency_keys import keyed_token, outbox_token
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 from tiflow.views.job_filter import JobFilter
 
@@ -221,17 +221,44 @@ def test_a_job_with_replaced_arguments_answers_only_a_repeat_of_its_start(site: 
     job.cancel()
 
 
-@pytest.mark.parametrize("mark", "=#@")
-def test_a_caller_cannot_answer_the_idempotency_key_of_somebody_else(site: Site, mark: str):
+def test_a_caller_replaces_no_arguments_of_a_job_that_was_started_without_queue(site: Site):
+    job = site.admin.function("site/echo").options(unique="kept", delay="1h").start("honest")
+    queued = site.client.function("site/echo").options(unique="kept", if_exists="queue")
+
+    assert queued.start("honest").uid == job.uid
+    forged = queued.start("forged")
+    job.run_now()
+    assert (job.result(), forged.result()) == (repr("honest"), repr("forged"))
+
+
+@pytest.mark.parametrize("suffix", ["=1", "#1", "@1", "@0", "=2"])
+def test_a_caller_can_neither_answer_nor_block_the_idempotency_key_of_another_user(site: Site, suffix: str):
     key = uuid4().hex
     token = keyed_token(key, 1)  # what the REST API derives from a key, a sender and the content
-    forged = f"{key}{mark}1"  # each kind of token leaves its receipt under the same key
+    forged = key + suffix  # each kind of token leaves its receipt under the same key
 
     def start(client: Any, value: str, token: str) -> int:
         return client.services.masters.call(call_of("echo", value, new_id=f"{value}-{key}", token=token)).uid
 
     first = start(site.client, "forged", forged)
     assert first == start(site.client, "forged", forged) != start(site.admin, "honest", token)
+
+
+def test_the_plain_token_of_a_caller_answers_no_other_user(site: Site):
+    forged, honest = (call_of("echo", one, new_id="plain", token="t", is_id_generated=False) for one in "ab")
+    site.client.services.masters.call(forged)
+
+    with pytest.raises(AlreadyExists, match="different arguments"):
+        site.admin.services.masters.call(honest)
+
+
+def test_a_caller_and_a_sweep_share_the_receipt_of_a_row(site: Site):
+    call = call_of("echo", "once", new_id="row", token=outbox_token(uuid4().hex), is_id_generated=False)
+    uid = site.client.services.masters.call(call).uid
+    site.admin.job("row").wait()
+    site.admin.job("row").delete()
+
+    assert site.admin.services.masters.call(call).uid == uid
 
 
 def test_a_celery_message_of_a_caller_cannot_take_over_an_idempotency_key(site: Site):

@@ -36,7 +36,7 @@ async def authorized(context: Context, principal: Principal, request: Any) -> An
     """Check that a caller may access the jobs and other objects that a request names, and return the request as its
     handler may use it. Call `naming.with_keys` first."""
     if principal.role == CALLER:
-        request = await _as_caller(context.state, principal, request)
+        request = await _as_caller(principal, request)
     if type(request) is ReadExecutor:
         await check_relayed(context, principal, request)
     elif principal.projects:
@@ -44,11 +44,11 @@ async def authorized(context: Context, principal: Principal, request: Any) -> An
     return with_allowed_waiter(context.state, principal, request)
 
 
-async def _as_caller(state: State, principal: Principal, request: Any) -> Any:
+async def _as_caller(principal: Principal, request: Any) -> Any:
     """Restrict a request to what the role `caller` may send: data, but no code. Raises PermissionDenied."""
     callers.check_request(principal, request)
     if type(request) is StartCall:
-        return replace(callers.with_own_token(state, principal, request), data_only=True)
+        return replace(request, data_only=True)
     if type(request) is SendSignal:
         await _check_is_data(request.data)
     if type(request) is ChangeJobs and request.signal is not None:

@@ -104,6 +104,7 @@ class _BatchStarter:
         request = await authorized(context, caller.principal, start.request)
         job_id = request.spec.id if type(request) is SubmitJob else request.new_id
         token = starting.token_of(request.token, log_time_of(request.token_at_ms, context.proposer.clock()), job_id)
+        token = starting.tied_to_sender(context.state, caller.principal, token)
         while True:
             try:
                 if type(request) is SubmitJob:

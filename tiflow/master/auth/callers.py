@@ -4,11 +4,10 @@ A request that is missing here is refused, whatever its `Right` says, and so is 
 has its default. `tiflow.master.admission.data_calls` checks the contents of calls and signals.
 """
 
-import re
 from functools import cache
 from typing import Any
 
-from msgspec.structs import fields, replace
+from msgspec.structs import fields
 
 from tiflow.errors import PermissionDenied
 from tiflow.rpc.api.arguments import GetArguments, GetLongPreview
@@ -17,11 +16,8 @@ from tiflow.rpc.api.jobs import CancelJob, RerunLost, RunNowJob
 from tiflow.rpc.api.repairs import RetryJob
 from tiflow.rpc.api.starts import StartCall
 from tiflow.rpc.api.workflows import SendSignal, WatchReply
-from tiflow.sched.state.state import State
 from tiflow.security.principal import CALLER, SUBMITTER, VIEWER, Principal
 from tiflow.security.rights import refusal_for_caller
-from tiflow.spec import names
-from tiflow.spec.idempotency_keys import derive_key
 
 #: `authorization.with_allowed_waiter` removes the `waiter` of this role
 FIELDS: dict[type, str] = {
@@ -38,7 +34,6 @@ FIELDS: dict[type, str] = {
     ChangeJobs: "action filter cutoff cursor dry_run reason force running same_version queued_for signal",
 }
 BULK_ACTIONS = ("cancel", "retry", "run_now", "signal")
-_match_token = re.compile(r"([0-9a-f]{32})([#=@][0-9]{1,15})").fullmatch  #: see `starting.token_of`
 
 
 def check_request(principal: Principal, request: Any) -> None:
@@ -55,18 +50,6 @@ def check_request(principal: Principal, request: Any) -> None:
         raise PermissionDenied(
             f"action = {request.action}: not allowed for the role {CALLER}; use a token with the role {SUBMITTER}"
         )
-
-
-def with_own_token(state: State, principal: Principal, request: StartCall) -> StartCall:
-    """Tie the token of a start to its sender. The token of an `Idempotency-Key` can be guessed, so a caller could
-    otherwise leave a receipt that answers somebody else's request with its own job."""
-    found = _match_token(request.token)
-    if found is None or found[2] == "@0" or state.cluster_row.format < 5:  # the sweep of an outbox shares its tokens
-        return request
-    receipt = state.receipts.get(names.key_of(names.project_in(request.new_id), found[1]))
-    if receipt is not None and receipt.number == int(found[2][1:]):  # a repeat finds what earlier masters have stored
-        return request
-    return replace(request, token=derive_key(found[1], principal.name, *principal.projects) + found[2])
 
 
 @cache

@@ -34,7 +34,7 @@ class TokenLogins:
     def can_be_stored(self) -> bool:
         """False until the upgrade is final, because not all masters may know such sessions."""
         state = self._machine.state
-        return not state.revision or state.cluster_row.format >= TokenLogin.since
+        return not state.revision or state.is_upgraded
 
     def get(self, id: str) -> TokenLogin | None:
         return self._read_only.get(id) or self._machine.state.token_logins.get(id)

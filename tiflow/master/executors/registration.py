@@ -124,7 +124,7 @@ class Registration:
 
     async def _register(self, hello: pb.Hello, caller: Caller) -> Executor:
         state = self._machine.state
-        principal, is_final = caller.principal, state.cluster_row.format >= 5
+        principal, is_final = caller.principal, state.is_upgraded
         dedicated = DedicatedConfig(projects=_projects_of(state, hello, principal), label=hello.dedicated_label)
         executor = Executor(
             uid=hello.uid,

@@ -17,7 +17,6 @@ from tiflow.sched.actions.data import log_ends
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.sched.actions.retries import FAILURES, FREE_FAULTS
 from tiflow.sched.state.calls import LEASE_ITEMS_MAX, Call, Code, Kind, Outcome
-from tiflow.sched.state.parts import ResultCopy
 from tiflow.sched.state.state import State
 from tiflow.spec.causes import Cause
 from tiflow.spec.data.logs import LogEnd
@@ -146,7 +145,7 @@ def _success(event: pb.TaskEvent, count: int) -> Outcome:
 def _await_copies(state: State, owner: Call, event: pb.TaskEvent) -> None:
     """Keep a started map from succeeding while some of its results are only on one executor."""
     progress = state.maps[owner.uid]
-    if progress.awaits_copies or not owner.request.id or state.cluster_row.format < ResultCopy.since:
+    if progress.awaits_copies or not owner.request.id or not state.is_upgraded:
         return
     if any(type(kept) is KeptResult and not (kept.url or kept.is_blob) for kept in decode_results(event.results)):
         state.maps.put(replace(progress, awaits_copies=True))

@@ -11,12 +11,10 @@ from tiflow.sched.state.cluster import Executor
 from tiflow.sched.state.state import State
 from tiflow.security.principal import SUBMITTER, USER, Principal, lesser_author
 
-AUTHORS_FORMAT = 5
-
 
 def author_for(state: State, principal: Principal) -> str:
     """Return the author of the code that a principal sends. Until an upgrade is finalized, none is recorded."""
-    return principal.author if state.cluster_row.format >= AUTHORS_FORMAT else ""
+    return principal.author if state.is_upgraded else ""
 
 
 def author_of(state: State, call: Call) -> str:

@@ -208,6 +208,11 @@ class State:
         return self.cluster.get(0, NEW_CLUSTER)
 
     @property
+    def is_upgraded(self) -> bool:
+        """Whether the upgrade is final, so that all masters and executors know the fields that are marked `Since`."""
+        return self.cluster_row.format >= FORMAT
+
+    @property
     def access(self) -> Access:
         return self.access_rows.get(0, _NEW_ACCESS)
 

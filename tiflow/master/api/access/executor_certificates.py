@@ -111,7 +111,7 @@ class JoinService:
 def _joined_as(state: State, principal: Principal, name: str) -> Principal:
     """Return the executor for a new certificate, with the binding and the join token of its proof."""
     projects, token_id = principal.projects, principal.proof_id if principal.role == JOIN else principal.joined_with
-    if principal == STRANGER and state.cluster_row.format >= 5:
+    if principal == STRANGER and state.is_upgraded:
         projects = (DEFAULT_PROJECT,)
     if projects:
         tokens.check_final(state, "a token that binds an executor to projects")

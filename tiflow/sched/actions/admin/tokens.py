@@ -98,7 +98,7 @@ def revoke_join_token(state: State, token: AccessToken, keeps_executors: bool) -
 
 def check_final(state: State, what: str) -> None:
     """Raise FailedPrecondition while a master of the previous release, which knows no bindings, may still lead."""
-    if state.cluster_row.format < 5:
+    if not state.is_upgraded:
         raise FailedPrecondition(f"{what}: works only after the upgrade; run `tiflow cluster finalize-upgrade`")
 
 

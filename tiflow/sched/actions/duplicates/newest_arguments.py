@@ -50,7 +50,7 @@ def update(state: State, job: Call, request: CallRequest, level: Level, *, has_i
         limit_keys=request.limit_keys,
         blobs=request.blobs,
         author=lesser_author(job.request.author, request.author),
-        digest=-abs(job.request.digest) if state.cluster_row.format >= 5 else job.request.digest,
+        digest=-abs(job.request.digest) if state.is_upgraded else job.request.digest,
     )
     updated = replace(job, request=newest, request_bytes=len(msgpack.encode(newest)))
     options = options_of(state, job)

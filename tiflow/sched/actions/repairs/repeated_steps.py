@@ -140,7 +140,7 @@ def with_renewals(renewals: Sequence[Renewal], steps: Iterable[Step]) -> tuple[R
 
 def note_keys(state: State, uid: int, rewind: Rewind, specs: Sequence[StepSpec]) -> None:
     """Remember the arguments with which calls have first had their keys, so that no others get these keys."""
-    if not specs or state.cluster_row.format < 5:
+    if not specs or not state.is_upgraded:
         return
     progress = state.workflows[uid]
     used = {spec.path: spec for spec in progress.used_keys}

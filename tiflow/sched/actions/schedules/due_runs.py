@@ -43,7 +43,7 @@ def fire(state: State, name: str, items: Items | None = None) -> None:
         is_missed = False
     due_ms = schedule.next_at_ms
     has_gap = is_missed or (due_ms < at_ms and not _ignores_time(state, schedule))
-    if has_gap and state.cluster_row.format >= 5 and history.state_at(schedule, due_ms) == "missing":
+    if has_gap and state.is_upgraded and history.state_at(schedule, due_ms) == "missing":
         until_ms = wall_ms - MISSED_AFTER_MS if is_missed else at_ms - 1
         last_ms = cron.last_fire_ms(timing.cron, timing.timezone, until_ms) or due_ms
         gap = Firing(due_ms, state.revision + 1, last_missed_ms=last_ms)
