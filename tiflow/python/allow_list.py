@@ -10,6 +10,7 @@ import io
 import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
@@ -21,10 +22,11 @@ from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
 
 from tiflow import errors
+from tiflow.python.pickle_cost import first_excess
 from tiflow.python.pickling import reducers
 
-_CONTAINERS = (list, dict, set, OrderedDict, defaultdict, deque)
-_VALUES = (*_CONTAINERS, int, float, complex, date, datetime, time, timedelta, timezone, Decimal, UUID)
+_CONTAINERS = (list, dict, set, OrderedDict, deque)
+_VALUES = (*_CONTAINERS, float, complex, date, datetime, time, timedelta, timezone, Decimal, UUID)
 _CLASSES = {
     (kind.__module__, kind.__name__): kind
     for kind in (*vars(builtins).values(), *vars(errors).values(), *_VALUES)
@@ -47,10 +49,21 @@ def _exception(kind: Any, args: tuple[Any, ...]) -> Any:
     return reducers._exception(kind, args)
 
 
+def _fraction(*parts: Any) -> Fraction:
+    if any(type(part) is not int for part in parts):  # "1e999999999" would take hours
+        raise _refusal("this fraction")
+    return Fraction(*parts)
+
+
+def _int(*args: Any) -> int:
+    raise _refusal("this integer")  # it is listed only for `defaultdict(int)`, because it can expand a `Decimal`
+
+
 #: what a pickle may call, but never receives itself
 _CALLS: dict[tuple[str, str], Callable[..., Any]] = {
     ("collections", "Counter"): Counter,
-    ("fractions", "Fraction"): Fraction,
+    ("builtins", "int"): _int,
+    ("fractions", "Fraction"): _fraction,
     ("pathlib", "Path"): Path,
     ("pathlib", "PurePosixPath"): PurePosixPath,
     ("zoneinfo", "ZoneInfo"): lambda key, _is_cached=True: ZoneInfo(key),
@@ -66,7 +79,22 @@ class _Unpickler(pickle.Unpickler):
 
 
 def loads(data: bytes, buffers: Iterable[Any] = (), skipped: int = 0) -> Any:
-    """Load the pickle that follows `skipped` others. Raises PermissionDenied instead of importing any other name."""
+    """Load the pickle that follows `skipped` others. Raises PermissionDenied instead of importing any other name,
+    or spending more than the pickle's size justifies."""
+    buffers = list(buffers)
+    at = first_excess(data, sum(memoryview(one).nbytes for one in buffers), skipped + 1)
+    if at is None:
+        return _load(data, buffers, skipped)
+    with suppress(pickle.UnpicklingError, EOFError):  # an earlier name that is not listed makes a better message
+        _load(b"".join((data[:at], b"\xff", data[at + 1 :])), buffers, skipped)
+    raise errors.PermissionDenied(
+        "this value could exhaust your process, and its author has fewer rights than you: it is damaged or nested "
+        "too deeply, contains itself or a huge integer, or repeats its parts too often; pass pickles=True to this "
+        "method or to tiflow.connect if you trust the author"
+    )
+
+
+def _load(data: bytes, buffers: Iterable[Any], skipped: int) -> Any:
     unpickler = _Unpickler(io.BytesIO(data), buffers=buffers)
     wrappers = unpickler.wrappers = WeakKeyDictionary()
     for _ in range(skipped + 1):
@@ -87,7 +115,11 @@ def _find(wrappers: WeakKeyDictionary[Any, str], module: str, name: str) -> Any:
             raise _refusal(full_name)
         return owner
 
+    def with_default(factory: Any = None) -> Any:
+        return defaultdict(int if callable(factory) and wrappers.get(factory) == "builtins.int" else factory)
+
     calls = _CALLS | {
+        ("collections", "defaultdict"): with_default,
         ("builtins", "getattr"): zone_method,
         ("tiflow.python.pickling.singletons", "_import"): partial(_find, wrappers),  # for paths in Python 3.13
     }

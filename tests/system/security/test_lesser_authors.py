@@ -11,11 +11,13 @@ from datetime import date
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
+from tiflow.client.jobs import trust
 from tiflow.errors import FailedPrecondition, PermissionDenied, RemoteError
 from tiflow.rpc.api.published import Publish
 from tiflow.spec.published import Author, ValueBatch
@@ -145,6 +147,16 @@ def test_only_a_reader_with_no_more_rights_or_with_consent_loads_the_value(ada: 
     if name != "__await__":
         read(jobs, pickles=True)
         assert loaded
+
+
+def test_a_large_value_of_a_trusted_author_skips_the_slow_allow_list(ada: Ada, monkeypatch: pytest.MonkeyPatch):
+    large = tuple(range(50_000))
+    with ada.cluster.client():
+        job = ada.admin.job(tiflow.task(len).start(large).id)
+    monkeypatch.setattr(trust, "loads_listed", listed := Mock())
+
+    assert job.arguments() == ((large,), {})
+    assert not listed.called
 
 
 def test_standard_values_and_the_text_of_an_exception_arrive(ada: Ada, loaded: list[str]):

@@ -25,11 +25,19 @@ VALUES = [
     dt.datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")),
     [Decimal("1.10"), Fraction(1, 3), uuid4(), Path("a/b"), PurePosixPath("/c")],
     [OrderedDict(a=1), defaultdict(list, a=[1]), deque([1], 3), Counter("aab")],
+    [defaultdict(int, a=1), defaultdict(Decimal), 10**4_000, {(1, (2,)): frozenset({(3,)})}],
+    [[("shared", [1] * 100)] * 1_000, [{"key" * 30: (number,)} for number in range(10_000)], bytes(100_000)],
 ]
 
 
 def load(data: bytes) -> object:
     return calls.decode(data, allow_list.loads)
+
+
+@pytest.fixture
+def any_instruction(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets the readable instructions of protocol 0 reach the list of names."""
+    monkeypatch.setattr(allow_list, "first_excess", lambda *_: None)
 
 
 @pytest.mark.parametrize("value", VALUES)
@@ -67,7 +75,7 @@ def test_another_exception_keeps_its_text_and_names_the_remedy():
         b"cfractions\nFraction\n.",
     ],
 )
-def test_other_names_are_refused_without_an_import(pickled: bytes):
+def test_other_names_are_refused_without_an_import(pickled: bytes, any_instruction: None):
     value = msgpack.Ext(PICKLED, msgpack.encode(Pickled(b"", pickled)))
     for data in (value, [value]):
         with pytest.raises(PermissionDenied, match="pickles=True"):
@@ -75,9 +83,48 @@ def test_other_names_are_refused_without_an_import(pickled: bytes):
     assert "this" not in sys.modules
 
 
-def test_no_pickle_changes_a_listed_class():
+def test_no_pickle_changes_a_listed_class(any_instruction: None):
     for (module, name), target in (allow_list._CLASSES | allow_list._CALLS).items():
         for state in ({"changed": 1}, (None, {"changed": 1})):
             with suppress(Exception):
                 allow_list.loads(f"c{module}\n{name}\n".encode() + pickle.dumps(state, 0)[:-1] + b"b.")
             assert not hasattr(target, "changed"), name
+
+
+def pushed(value: object) -> bytes:
+    """Return the instructions that push a value."""
+    return pickle.dumps(value, 5)[2:-1]
+
+
+def called(function: object, *args: bytes) -> bytes:
+    return pushed(function) + b"(" + b"".join(args) + b"tR"
+
+
+DOUBLED = b")\x94" + b"".join(b"h%c\x86\x94" % index for index in range(20))
+#: each is small enough to do no harm if it loads
+COSTLY = {
+    "deep key": b"})" + b"\x85" * 2_000 + b"Ns",
+    "deep lists": b"]" * 2_000 + b"a" * 1_999,
+    "lists that grow after they are shared": b"]\x94h\x00\x85h\x00]a",
+    "doubled key": b"}" + DOUBLED + b"Ns",
+    "doubled member": b"\x8f(" + DOUBLED + b"\x90",
+    "doubled frozen member": b"(" + DOUBLED + b"\x91",
+    "doubled argument": DOUBLED + called(ValueError, b"h\x14"),
+    "repeated key": b"(" + b"N" * 2_000 + b"t\x94\x8f(" + b"h\x00" * 2_000 + b"\x90",
+    "repeated copy": b"]\x94(" + b"N" * 2_000 + b"e" + called(list, b"h\x00") * 500,
+    "memo index": b"Nr\x00\x00\x10\x00",
+    "memo index as text": b"Np1000000\n",
+    "instruction across the end of a frame": b"\x95\x02" + bytes(7) + b"J\x00NNNN",
+    "huge integer": pushed(1 << 100_000),
+    "integer from a decimal": called(int, called(Decimal, pushed("1e9999"))),
+    "fraction from text": called(Fraction, pushed("1e9999")),
+    "slot of a fraction": called(Fraction) + pushed((None, {"_numerator": "any"})) + b"b",
+    "bytes": called(bytes, pushed(1_000_000)),
+    "bytearray": called(bytearray, pushed(1_000_000)),
+}
+
+
+@pytest.mark.parametrize("name", COSTLY)
+def test_a_value_that_costs_more_than_its_size_is_refused(name: str):
+    with pytest.raises(PermissionDenied, match="pickles=True"):
+        allow_list.loads(b"\x80\x05" + COSTLY[name] + b".")

@@ -361,15 +361,18 @@ class Job(HasFuture[R_co]):
 
         stored = self._client.services.masters.call(GetArguments(self.id, self.uid))
 
+        arguments = decode_arguments(stored.encoded)
+
         def fetch(blob: Blob) -> bytearray:
             return self._client.services.blobs.read(stored.project, blob)
 
         def load(has_lesser_author: bool) -> tuple[tuple[Any, ...], dict[str, Any]]:
             loads = trust.loads_listed if has_lesser_author else load_as_result
-            arguments = decode_arguments(stored.encoded)
             return load_arguments(arguments, fetch, untyped_arguments, is_workflow=stored.is_workflow, load=loads)
 
-        return finish(trust.load_or_ask(self._client, self.id, self.uid, trust.chosen(self._client, pickles), load))
+        pickles = trust.chosen(self._client, pickles)
+        size_bytes = len(stored.encoded) + sum(one.blob.size_bytes for one in arguments.attachments)
+        return finish(trust.load_or_ask(self._client, self.id, self.uid, pickles, load, size_bytes))
 
     def step_result(
         self, number: int, *, pickles: bool | None = None, timeout: float | str | timedelta = "2m"
@@ -396,7 +399,8 @@ class Job(HasFuture[R_co]):
         return finish(self._loaded(step_values.encoded_result(self._client, self.id, self.uid, number), pickles))
 
     def _loaded(self, encoded: bytes, pickles: bool | None) -> Waiting[Any]:
-        return trust.load_or_ask(self._client, self.id, self.uid, pickles, partial(trust.decode, encoded, pickles))
+        load = partial(trust.decode, encoded, pickles)
+        return trust.load_or_ask(self._client, self.id, self.uid, pickles, load, len(encoded))
 
     def step_arguments(self, number: int, *, timeout: float | str | timedelta = "2m") -> dict[str, Any]:
         """Return the whole arguments of a step by the names of their parameters, as JSON values with secrets masked.

@@ -6,7 +6,7 @@ or an upgrade can give the job a lesser author.
 
 import pickle
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, TypeVar
 
 from tiflow.base.arguments import check_type
@@ -17,6 +17,7 @@ from tiflow.rpc.api.jobs import NO_ROWS, WatchJob
 from tiflow.rpc.pending import Waiting, take
 
 T = TypeVar("T")
+_SMALL_BYTES = 16_384
 
 
 def chosen(client: AnyClient, pickles: bool | None) -> bool | None:
@@ -49,17 +50,17 @@ def decode(encoded: bytes, pickles: bool | None, has_lesser_author: bool) -> Any
     return decode_outcome(encoded, loads_listed if has_lesser_author and not pickles else pickle.loads)
 
 
-def load_or_ask(client: AnyClient, id: str, uid: int, pickles: bool | None, load: Callable[[bool], T]) -> Waiting[T]:
+def load_or_ask(
+    client: AnyClient, id: str, uid: int, pickles: bool | None, load: Callable[[bool], T], size_bytes: int
+) -> Waiting[T]:
     """Return `load(has_lesser_author)` for a reply that does not say whether the job has a lesser author. The masters
-    are asked only if the allow-list is not enough."""
+    are asked only if the allow-list is not enough, or if it would take longer than they do."""
     if pickles is not None:
         return load(not pickles)
-    try:
-        return load(True)
-    except Exception:
-        updates = client.services.masters.streaming(lambda: WatchJob(id, uid, NO_ROWS))
-        with closing(updates):
-            update = yield from take(updates)
-        if update is None or update.has_lesser_author:
-            raise
-    return load(False)
+    if size_bytes <= _SMALL_BYTES:
+        with suppress(Exception):
+            return load(True)
+    updates = client.services.masters.streaming(lambda: WatchJob(id, uid, NO_ROWS))
+    with closing(updates):
+        update = yield from take(updates)
+    return load(update is None or update.has_lesser_author)
