@@ -217,3 +217,26 @@ def test_only_the_demonstration_settings_turn_it_on():
     found = {path.relative_to(REPOSITORY) for path in files if turns_on.search(path.read_text(errors="replace"))}
 
     assert found == {CONFIG / "master.toml", CONFIG / "executor.toml"}
+
+
+#: prints what an administrator gets for a value that is not of a standard type
+READER = """
+import argparse, tiflow
+tiflow.connect()
+try:
+    print(tiflow.task(lambda: argparse.Namespace()).start().result(60))
+except tiflow.errors.PermissionDenied as error:
+    print(error)
+"""
+
+
+@pytest.mark.tier(3)
+@pytest.mark.parametrize("hosts", ["namespaces"], indirect=True)
+@pytest.mark.parametrize(("number", "printed"), [(0, "Namespace()"), (1, "pickles=True")])
+def test_results_are_trusted_only_from_the_machine_of_a_master(hosts: list[Host], number: int, printed: str):
+    start_master(hosts[0])
+    hosts[number].start(EXECUTOR.replace("ip1", f"ip{number}")).wait_for("session_opened")
+    (hosts[0].directory / "reader.py").write_text(READER)
+
+    read = f"TIFLOW_MASTER_ADDRS=${{ip0}}:10240 {REPOSITORY}/.venv/bin/python reader.py"
+    assert printed in hosts[0].run(read).stdout

@@ -362,7 +362,21 @@ def test_a_certificate_ends_when_the_settings_bind_its_token(world: World):
 def test_a_join_token_that_the_masters_do_not_know_can_be_revoked(world: World):
     key = world.callers.certificate(Principal(EXECUTOR, "restored", joined_with="ab" * 6, bound_at_ms=1))
     world.open(key, uid="restored", dedicated_projects=["nothing"])
+    assert [one.name for one in world.admin.tokens.list() if one.id == "ab" * 6] == ["restored"]
 
     world.admin.tokens.revoke("ab" * 6)
+
+    eventually(lambda: is_refused(world.callers.client(key)))
+    assert [one.state for one in world.admin.tokens.list() if one.id == "ab" * 6] == ["revoked"]
+
+
+def test_a_hidden_certificate_of_a_forgotten_token_is_not_renewed_and_can_be_revoked(world: World):
+    key = world.callers.certificate(Principal(EXECUTOR, "hidden", joined_with="cd" * 6, bound_at_ms=1))
+    request = IssueCertificate("", "127.0.0.1", certificates.public_key_of(Path(key.key_path)))
+    with pytest.raises(FailedPrecondition, match="only once it has registered"):
+        world.callers.client(key).services.masters.call(request)
+
+    with pytest.raises(NotFound, match="now revoked"):
+        world.admin.tokens.revoke("cd" * 6)
 
     eventually(lambda: is_refused(world.callers.client(key)))

@@ -49,6 +49,7 @@ _ACTIONS_OF_SCHEDULER = frozenset[Callable[..., Any]](
         submissions.expire_job,
         submissions.release,
         app_versions.delete_app,
+        tokens.end_certificates_of,
         tokens.revoke_certificates,
         tokens.revoke_join_token,
         tokens.revoke_token,

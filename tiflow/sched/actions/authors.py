@@ -39,11 +39,13 @@ def author_of_values(state: State, call: Call) -> str:
 def author_on(state: State, executor: Executor) -> str:
     """Return the author that root on a bound executor amounts to, because it can forge results and use task tokens.
 
-    Return "" for an executor that is trusted with everything, or that has joined a trial cluster without a token."""
+    Return "" for an executor that is trusted with everything, or that has joined a trial cluster from a master's
+    machine. There it may run only administrators' code, so a job with a lowered author could not continue."""
     window = state.access.open_join
     if not executor.binding:
         return ""
-    if window and not executor.joined_with and any(one.name == executor.name for one in window.executors):
+    strangers = window.executors if window and not executor.joined_with else ()
+    if any(one.name == executor.name and one.is_beside_master for one in strangers):
         return ""
     return Principal(USER, executor.name, SUBMITTER, executor.binding).rights
 

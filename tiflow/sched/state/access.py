@@ -125,6 +125,7 @@ class JoinedExecutor(Record, frozen=True):
     name: str
     host: str  #: the host from which it connected
     key_digest: bytes  #: SHA-256 of its public key
+    is_beside_master: Annotated[bool, Since(5)] = False  #: whether `host` is the machine of a master
 
 
 class OpenJoin(Record, frozen=True):

@@ -65,7 +65,9 @@ class JoinService:
         revoked_at_ms = revoked_names[name].at_ms if name in revoked_names else 0
         if principal.proof == RENEWAL and principal.expires_at_ms <= self._proposer.wall_ms():
             check_may_return(state, principal, key_digest)
-        elif principal.issued_at_ms == revoked_at_ms + 1 and not principal.bound_at_ms:  # masters have signed it
+        elif (principal.issued_at_ms == revoked_at_ms + 1 and not principal.bound_at_ms) or (  # masters signed it
+            principal.joined_with and principal.joined_with not in self._authenticator.tokens
+        ):
             _check_is_listed(state, principal)
         if f"{name}/{principal.proof_id}" in revoked_names:
             raise PermissionDenied(f"name = {name}: was revoked, so it cannot join with this token; use a new token")
@@ -80,9 +82,9 @@ class JoinService:
         certificate = authority.sign(key, executor, [host], max(self._ttl, timedelta(seconds=left_s)))
         if principal == STRANGER:
             self._check_not_reserved(name)
-            await self._proposer.propose(
-                open_join_window.admit_executor, JoinedExecutor(name, caller.peer, key_digest)
-            )
+            is_beside_master = bool(executor.projects) and await self._is_host_of_master(caller.peer)
+            joined = JoinedExecutor(name, caller.peer, key_digest, is_beside_master)
+            await self._proposer.propose(open_join_window.admit_executor, joined)
         elif principal.role == JOIN and not self._authenticator.tokens[principal.proof_id].is_in_file:
             await self._proposer.propose(tokens.use_token, principal.proof_id, key_digest)
         if principal.role == JOIN and _belongs_to_stranger(self._context.state, name, key_digest):
@@ -90,6 +92,10 @@ class JoinService:
             await self._proposer.propose(tokens.revoke_certificates, name)
             return await self.issue_certificate(request, caller)
         return authority.trusted(), certificate
+
+    async def _is_host_of_master(self, peer: str) -> bool:
+        hosts = [parse_address(one, "peers")[0] for one in self._context.replica.addresses]
+        return is_loopback(peer) or any(await asyncio.gather(*(calls_from(host, peer) for host in hosts)))
 
     def _check_not_reserved(self, name: str) -> None:
         if any(one.role == JOIN and covers_name(name, one.name) for one in self._authenticator.tokens.values()):
@@ -124,8 +130,9 @@ def _joined_as(state: State, principal: Principal, name: str) -> Principal:
 
 
 def _check_is_listed(state: State, principal: Principal) -> None:
-    """No revocation of a token ends a certificate that does not name its token. So such a certificate may be renewed
-    only while `tiflow executor list` shows it. Raises FailedPrecondition."""
+    """No revocation of a token ends a certificate that does not name its token, and nobody can find a token that
+    the masters have forgotten. So such a certificate may be renewed only while `tiflow executor list` shows it.
+    Raises FailedPrecondition."""
     if not any((one.name, one.key_id) == (principal.name, principal.key_id) for one in state.executors.values()):
         raise FailedPrecondition(f"the certificate of {principal.name} can be renewed only once it has registered")
 

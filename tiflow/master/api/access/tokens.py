@@ -1,5 +1,6 @@
 """The service for tokens and revocations."""
 
+import re
 from collections.abc import Collection
 
 from msgspec.structs import replace
@@ -106,17 +107,19 @@ class TokenService:
 
     async def list_tokens(self, request: ListTokens, caller: Caller) -> list[TokenInfo]:
         await self._context.read()
-        known = sorted(self._authenticator.tokens.values(), key=lambda one: (one.name, one.created_at_ms))
+        known = sorted(self._revocable().values(), key=lambda one: (one.name, one.created_at_ms))
         return [self._info(token) async for token in in_slices(known) if not token.is_deleted]
 
     async def revoke_token(self, request: RevokeToken, caller: Caller) -> TokenInfo:
         await self._context.read()
-        token = self._authenticator.tokens.get(request.id)
-        joined = next((one for one in self._context.state.executors.values() if one.joined_with == request.id), None)
-        if token is None and joined is not None:  # it has expired long ago, or is newer than a restored backup
-            token = AccessToken(request.id, b"", joined.name, JOIN)
+        token = self._revocable().get(request.id)
         if token is None:
-            raise NotFound(f"token {request.id} not found; `tiflow token list` lists the tokens")
+            message = f"token {request.id} not found; `tiflow token list` lists the tokens"
+            if re.fullmatch("[0-9a-f]{12}", request.id):  # a typo, or a forgotten token whose certificates are valid
+                await self._proposer.propose(tokens.end_certificates_of, request.id)
+                self._authenticator.end_invalid()
+                message += ". If it was a join token, all certificates that have come from it are now revoked"
+            raise NotFound(message)
         if token.role == JOIN:
             revoked = await self._proposer.propose(tokens.revoke_join_token, token, request.keep_executors)
         else:
@@ -138,6 +141,16 @@ class TokenService:
                 "(docs/operate/runbooks.md). The certificates of users and executors with this name were revoked"
             )
         return revoked.at_ms
+
+    def _revocable(self) -> dict[str, AccessToken]:
+        """Return the known tokens, and the forgotten join tokens that the rows of executors still name."""
+        state, forgotten = self._context.state, {}
+        for one in state.executors.values():
+            if id := one.joined_with:
+                ended = state.revoked_names.get(f"*/{id}")
+                token = AccessToken(id, b"", one.name, JOIN, one.binding, used_by=one.key_id.encode())
+                forgotten[id] = replace(token, revoked_at_ms=ended.at_ms if ended else 0)
+        return forgotten | self._authenticator.tokens
 
     def _info(self, token: AccessToken) -> TokenInfo:
         has_expired = 0 < token.expires_at_ms <= self._proposer.wall_ms()

@@ -83,17 +83,23 @@ def revoke_token(state: State, token: AccessToken) -> AccessToken:
 def revoke_join_token(state: State, token: AccessToken, keeps_executors: bool) -> AccessToken:
     """Revoke a token and every certificate that has come from it, except perhaps the certificates of registered
     executors. Return the token."""
+    end_certificates_of(state, token.id, keeps_executors)
+    return revoke_token(state, token)
+
+
+def end_certificates_of(state: State, token_id: str, keeps_executors: bool = False) -> None:
+    """Refuse the certificates that have come from a join token, which the state may have forgotten."""
     if keeps_executors:
         check_final(state, "--keep-executors")
-    name, spared = f"*/{token.id}", set()
+    name, spared = f"*/{token_id}", set()
     if keeps_executors:  # a row from before the upgrade does not name its token
-        spared = {one.key_id for one in state.executors.values() if one.joined_with in (token.id, "")}
+        spared = {one.key_id for one in state.executors.values() if one.joined_with in (token_id, "")}
     if name in state.revoked_names:
         spared &= set(state.revoked_names[name].spared_keys)
     else:
         _check_room_for_name(state)
     state.revoked_names.put(RevokedName(name, state.clock.wall_ms, tuple(sorted(spared))))
-    return revoke_token(state, token)
+    _record_revocation(state)
 
 
 def check_final(state: State, what: str) -> None:
