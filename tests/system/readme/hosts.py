@@ -163,7 +163,7 @@ def on_loopback(directory: Path) -> list[Host]:
 
 
 class Namespaces:
-    """Hosts with their own network and /tmp/df, so that nothing has to be replaced. Needs root and iproute2."""
+    """Hosts with their own network, home and /tmp/df, so that nothing has to be replaced. Needs root and iproute2."""
 
     def __init__(self) -> None:
         self._holders: list[subprocess.Popen[str]] = []
@@ -175,7 +175,9 @@ class Namespaces:
         for number, ip in enumerate(ips):
             own = directory / f"host{number}"
             (own / "df").mkdir(parents=True)
+            others = " ".join(f"{directory}/host{other}/home" for other in range(HOSTS) if other != number)
             pid = self._hold(
+                f"for home in {others}; do mkdir -p $home && mount -t tmpfs none $home; done && "
                 f"mkdir -p /tmp/df && mount --bind {own}/df /tmp/df && ip link set lo up && "
                 f"ip link add eth0 type veth peer name port{number} netns {switch} && "
                 f"ip addr add {ip}/24 dev eth0 && ip link set eth0 up && "

@@ -37,7 +37,9 @@ def test_one_master_and_one_executor_on_two_hosts(hosts: list[Host]):
     assert re.search(hosts[0].expand(r"executor ${ip1}-\d+ .* joined without a token"), status)
 
     # a person on a third host needs a token, and nothing else
-    token = hosts[0].run("tiflow token create ada --role submitter --master-addrs ${ip0}:10240").stdout.strip()
+    is_one_machine = hosts[0].expand("${ip0}").startswith("127.")  # then tasks can read the master's credentials
+    role = "admin" if is_one_machine else "submitter"
+    token = hosts[0].run(f"tiflow token create ada --role {role} --master-addrs ${{ip0}}:10240").stdout.strip()
     run = "tiflow job run examples/command.toml --master-addrs ${ip0}:10240"
     (hosts[2].directory / "ca.pem").write_bytes((hosts[0].data / "master/tls/ca.pem").read_bytes())
     assert "not allowed without a token" in hosts[2].run(f"TIFLOW_CA_PATH=ca.pem {run}", check=False).stderr
