@@ -55,14 +55,17 @@ def _fraction(*parts: Any) -> Fraction:
     return Fraction(*parts)
 
 
-def _int(*args: Any) -> int:
-    raise _refusal("this integer")  # it is listed only for `defaultdict(int)`, because it can expand a `Decimal`
+def _only_as_factory(*args: Any) -> None:
+    raise _refusal("this conversion")  # it could expand a `Decimal`, or write out all shared parts of a value
 
 
+#: the classes that a `defaultdict` may have as its factory, although a pickle never receives them
+_FACTORIES = {"builtins.int": int, "builtins.str": str, "collections.Counter": Counter}
 #: what a pickle may call, but never receives itself
 _CALLS: dict[tuple[str, str], Callable[..., Any]] = {
     ("collections", "Counter"): Counter,
-    ("builtins", "int"): _int,
+    ("builtins", "int"): _only_as_factory,
+    ("builtins", "str"): _only_as_factory,
     ("fractions", "Fraction"): _fraction,
     ("pathlib", "Path"): Path,
     ("pathlib", "PurePosixPath"): PurePosixPath,
@@ -116,7 +119,7 @@ def _find(wrappers: WeakKeyDictionary[Any, str], module: str, name: str) -> Any:
         return owner
 
     def with_default(factory: Any = None) -> Any:
-        return defaultdict(int if callable(factory) and wrappers.get(factory) == "builtins.int" else factory)
+        return defaultdict(_FACTORIES.get(wrappers.get(factory, ""), factory) if callable(factory) else factory)
 
     calls = _CALLS | {
         ("collections", "defaultdict"): with_default,

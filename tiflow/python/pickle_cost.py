@@ -109,6 +109,6 @@ def _combine(code: int, items: Sequence[Any], stack: list[Any], most: int) -> in
         raise pickle.UnpicklingError
     target[0] += size
     target[1] = max(target[1], depth + 1)
-    if kind == _DICT:
-        return sum([key[0] for key in items[::2]]) if code in b"su" else size
-    return 0 if kind == _LIST and code in b"ae" else size
+    if code in b"su":
+        return sum([key[0] for key in items[::2]])
+    return 0 if code in b"ae" else size  # only lists and deques can append

@@ -231,6 +231,18 @@ def test_a_caller_replaces_no_arguments_of_a_job_that_was_started_without_queue(
     assert (job.result(), forged.result()) == (repr("honest"), repr("forged"))
 
 
+@pytest.mark.parametrize("option", ["id", "unique"])
+def test_a_caller_replaces_no_arguments_of_its_job_once_another_start_relies_on_them(site: Site, option: str):
+    key = uuid4().hex
+    queued = site.client.function("site/echo").options(unique=key, if_exists="queue")
+    job = queued.options(id=key, delay="1h").start("honest")
+    assert site.admin.function("site/echo").options(**{option: key}).start("honest").uid == job.uid
+
+    forged = queued.start("forged")
+    job.run_now()
+    assert (job.result(), forged.result()) == (repr("honest"), repr("forged"))
+
+
 @pytest.mark.parametrize("suffix", ["=1", "#1", "@1", "@0", "=2"])
 def test_a_caller_can_neither_answer_nor_block_the_idempotency_key_of_another_user(site: Site, suffix: str):
     key = uuid4().hex

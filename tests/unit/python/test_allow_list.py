@@ -25,6 +25,8 @@ VALUES = [
     dt.datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")),
     [Decimal("1.10"), Fraction(1, 3), uuid4(), Path("a/b"), PurePosixPath("/c")],
     [OrderedDict(a=1), defaultdict(list, a=[1]), deque([1], 3), Counter("aab")],
+    [defaultdict(Counter, a=Counter("b")), defaultdict(str), deque([[0] * 1_000] * 1_000)],
+    OrderedDict.fromkeys(range(1_000), "x" * 10_000),
     [defaultdict(int, a=1), defaultdict(Decimal), 10**4_000, {(1, (2,)): frozenset({(3,)})}],
     [[("shared", [1] * 100)] * 1_000, [{"key" * 30: (number,)} for number in range(10_000)], bytes(100_000)],
 ]

@@ -144,8 +144,9 @@ def start(
         has_started = _has_started(state, token, earlier)
         if admitted.signal is not None and not has_started:
             send_signal(state, admitted.signal, earlier, request.id, request.author)
-        if request.origins and not has_started and earlier.uid in state.calls:
-            unique_jobs.join(state, state.calls[earlier.uid], request)
+        if not has_started and earlier.uid in state.calls:
+            join = unique_jobs.join if request.origins else unique_jobs.rely_on_arguments
+            join(state, state.calls[earlier.uid], request)
         return Receipt(token.client, token.number, earlier.uid, earlier.request.id, has_started, 0)
     if admitted.cron_target:
         request = as_run(state, admitted)

@@ -85,11 +85,23 @@ def is_same_call(old: CallRequest, new: CallRequest) -> bool:
 def join(state: State, job: Call, request: CallRequest) -> Call:
     """Record that a request has joined an existing job, and return the job. The job gains the request's origins, and
     its failure skips a failure handler only if that handler has started all of the job's callers."""
+    job = rely_on_arguments(state, job, request)
     if not (job.request.handlers or request.origins) or job.phase in ENDED:
         return job
     handlers = tuple(handler for handler in job.request.handlers if handler in request.handlers)
     shared = with_origins(state, replace(job.request, handlers=handlers), request.origins)
     return state.calls.put(replace(job, request=shared, request_bytes=len(_encode(shared))))
+
+
+def rely_on_arguments(state: State, job: Call, request: CallRequest) -> Call:
+    """Once a request without "queue" has joined a waiting job, the role `caller` must not replace its arguments."""
+    overrides = job.request.overrides
+    if overrides is None or overrides.values.if_exists != "queue" or if_exists_of(request) == "queue":
+        return job
+    if job.started_at_ms or job.phase in ENDED:
+        return job
+    overrides = replace(overrides, values=replace(overrides.values, if_exists="join"))
+    return state.calls.put(replace(job, request=replace(job.request, overrides=overrides)))
 
 
 def if_exists_of(request: CallRequest) -> IfExists | None:
