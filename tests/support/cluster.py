@@ -541,9 +541,11 @@ class Cluster:
             variables["TIFLOW_TOKEN"] = self.user_token
         return variables
 
-    def client(self, **options: Any) -> tiflow.Client:
-        """Return a new client. It is closed when the cluster stops."""
-        client = tiflow.Client(self.master_addrs, **self._tls_paths(), **options)
+    def client(self, master: str = "", **options: Any) -> tiflow.Client:
+        """Return a new client, of all masters or of one. It is closed when the cluster stops."""
+        client = tiflow.Client(
+            self.addresses[master] if master else self.master_addrs, **self._tls_paths(), **options
+        )
         self._clients.append(client)
         return client
 

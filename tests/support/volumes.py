@@ -1,4 +1,4 @@
-"""Small file systems for tests of full disks and power cuts. They need root."""
+"""Disks that are slow, full or lose power. The file systems need root."""
 
 import os
 import shutil
@@ -94,6 +94,29 @@ class PowerCut:
 
     def _image(self, name: str) -> Path:
         return self._directory / f"{name}-{self._generation}.img"
+
+
+_SLOW_SYNCS = """
+import os, pathlib, time
+def slowed(sync, file=pathlib.Path({file!r})):
+    return lambda fd: (time.sleep(float(file.read_text())), sync(fd))[1]
+os.fsync, os.fdatasync = slowed(os.fsync), slowed(os.fdatasync)
+"""
+
+
+class SlowDisks:
+    """Delays the syncs of the named processes while they run, except inside SQLite. `patches` are for `Cluster`."""
+
+    def __init__(self, directory: Path, *names: str) -> None:
+        self._files = {name: directory / f"{name}.sync" for name in names}
+        self.patches = {name: _SLOW_SYNCS.format(file=str(file)) for name, file in self._files.items()}
+        self.set(0, *names)
+
+    def set(self, delay_s: float, *names: str) -> None:
+        for name in names:
+            draft = self._files[name].with_suffix(".draft")
+            draft.write_text(str(delay_s))
+            draft.replace(self._files[name])
 
 
 class Ballast:

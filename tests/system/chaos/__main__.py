@@ -2,15 +2,11 @@
 
 Three masters and two executors run on separate hosts (network namespaces), and each master has a small disk of its
 own. All kinds of work run (`workloads`), and loops of `start`, `submit` and `map` keep the leader busy (`busy`).
-Meanwhile, one fault after the other is injected (`nemesis`): kill -9, SIGSTOP, an isolated host, a one-way partition,
-a leader that reaches the executors but no other master, packet loss, a slow link, a disk that is almost or completely
-full, a power cut of all masters, and harmful tasks: one hangs in the kernel, one forks endlessly, one leaves a hidden
-process, one stops and kills the process that started it. Also: a leader that no executor reaches, a wrong clock, a
-copied executor, a crashed or frozen host, and a MariaDB that is killed or stopped. Every third time, two faults
-overlap. After every few faults, all masters are killed or frozen, for a shorter or a longer time than the leases.
-Masters and executors are also restarted by SIGTERM. The executors have the settings of production, all connections
-use TLS, and the cluster begins with a week of history (`past`). A second project runs batches, rollbacks and versions
-that an executor cannot load (`team`). At the end all faults are healed. These are the checks:
+Meanwhile, the `nemesis` injects any two of the `faults` at once, mostly for longer than a lease. After a few pairs,
+it cuts off the executor that runs certain long calls (`leases`), or takes all masters away. The executors have the
+settings of production, all connections use TLS, and the cluster begins with a week of history (`past`). A second
+project runs batches, rollbacks and versions that an executor cannot load (`team`). The soak reports how long starts
+pause after each repair (`pauses`), and checks this:
 
 - every accepted call has run and ended as expected, with the right results, and retries and upgrades have changed the
   version of a job;
@@ -24,7 +20,8 @@ that an executor cannot load (`team`). At the end all faults are healed. These a
   according to a record that the tasks write themselves (`record`);
 - the chart's chaos test (`tiflow.chaos`) has passed;
 - no term had two leaders, and no master or executor has logged a programming error;
-- the answers to clients that submit, read, pause and cancel jobs are linearizable (`history`);
+- the answers to clients that submit, read, pause and cancel jobs are linearizable (`history`), no master gives an
+  outdated answer about a job that runs (`reads`), and signals arrive once and in order (`signals`);
 - after retention has passed, the cluster holds about as much as after the warm-up (`leaks`);
 - the old jobs still have their results and logs, and those that were waiting can finish (`past`).
 """
@@ -41,7 +38,7 @@ import traceback
 from contextlib import ExitStack
 from itertools import cycle
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
@@ -50,19 +47,21 @@ from tests.support.clocks import WrongClocks
 from tests.support.cluster import Cluster
 from tests.support.mysql import new_server
 from tests.support.network import OUTSIDE, Network, enter_own_network
-from tests.support.volumes import MIB, PowerCut
-from tests.system.chaos import record
+from tests.support.volumes import MIB, PowerCut, SlowDisks
+from tests.system.chaos import planted, record
+from tests.system.chaos.faults import COPY, EXECUTORS, Hardware
 from tests.system.chaos.history import Histories
 from tests.system.chaos.leaks import Leaks
+from tests.system.chaos.leases import LeaseBait
 from tests.system.chaos.load import Load
-from tests.system.chaos.nemesis import COPY, EXECUTORS, Nemesis, console
+from tests.system.chaos.nemesis import Nemesis, console
 from tests.system.chaos.pace import LoadMeter
 from tests.system.chaos.past import Past
 from tests.system.chaos.patience import delete, patiently
 from tests.system.chaos.workloads import SLOTS
 
 CONFIG = {
-    "keepalive-ttl": "3s",
+    "keepalive-ttl": f"{record.LEASE_S:g}s",
     "keepalive-interval": "300ms",
     "raft": {"disk-reserve": "16MiB", "snapshot-entries": 500},
     "metadata": {"retention": "10s"},
@@ -84,18 +83,20 @@ class Options(NamedTuple):
     seed: int
     metadata: str
     masters: int
-    faults_per_outage: int
+    pairs: int
+    plant: str | None
 
 
 class Soak:
-    def __init__(self, cluster: Cluster, past: Past, nemesis: Nemesis, seed: int, faults_per_outage: int) -> None:
+    def __init__(self, cluster: Cluster, past: Past, nemesis: Nemesis, seed: int, pairs: int) -> None:
         self._cluster = cluster
-        self._faults_per_outage = faults_per_outage
+        self._pairs = pairs
         self._past = past
         self._nemesis = nemesis
         self._seed = seed
         self._load = Load(cluster, seed)
         self._leaks = Leaks(cluster, past, cluster.masters, EXECUTORS)
+        self._bait = LeaseBait(cluster)
         self._pace = LoadMeter(cluster, self._load.busy_calls)
         self.problems = self._load.problems
 
@@ -107,11 +108,13 @@ class Soak:
         console.print(f"{sum(self._nemesis.injected.values())} faults: {dict(self._nemesis.injected)}")
         console.print(f"completed jobs: {self._load.progress()}")
         console.print(str(self._pace))
+        console.print(str(self._nemesis.pauses))
+        console.print(f"{self._bait.repeats} long calls have lost their leases")
         file = self._cluster.directory / record.FILE
-        self.problems += self._load.check(file, self._nemesis.freezes, self._nemesis.outages)
+        self.problems += self._load.check(file, self._nemesis.faults.freezes, self._nemesis.outages)
         self.problems += terms_with_two_leaders(self._cluster)
         self.problems += logged_bugs(self._cluster)
-        for job in self._nemesis.harmful:
+        for job in self._nemesis.faults.harmful:
             patiently(lambda job=job: job.wait(timeout=30))
             delete(job)
         if self.problems:
@@ -140,10 +143,11 @@ class Soak:
             stack.callback(fakes.kill)
             histories = Histories(self._cluster, self._seed)
             try:
-                self._inject_faults(seconds, fakes)
+                with self._nemesis.pauses.running():
+                    self._inject_faults(seconds, fakes)
             finally:
                 histories.stop()
-                self._nemesis.heal()
+                self._nemesis.faults.heal()
             self._nemesis.wait_until_whole()
             self._load.stop()
             if not self.problems:  # after an early stop, the program would run for the remaining time
@@ -160,7 +164,8 @@ class Soak:
     def _inject_faults(self, seconds: float, fakes: subprocess.Popen[bytes]) -> None:
         """Stop early after a problem, so that the logs end near its cause."""
         began_s = time.monotonic()
-        steps = cycle([self._outage, *[self._nemesis.step] * self._faults_per_outage])
+        with_lease = [self._expire_lease, *[self._nemesis.two_faults] * self._pairs] if self._pairs else []
+        steps = cycle([*with_lease, self._outage, *with_lease])
         progress_at_s = PROGRESS_S
         elapsed_s = 0.0
         while elapsed_s < seconds and not self.problems and not fakes.poll():
@@ -175,6 +180,11 @@ class Soak:
                 used_mib = max(shutil.disk_usage(disk).used for disk in disks) // MIB
                 console.print(f"---- {elapsed_s:.0f} of {seconds:g} s: {self._pace}; disk {used_mib} MiB")
                 console.print(f"---- {self._load.progress()}")
+
+    def _expire_lease(self) -> None:
+        self._nemesis.wait_until_whole()
+        with self._bait.running(self.problems) as executor:
+            self._nemesis.expire_lease(executor)
 
     def _outage(self) -> None:
         self._nemesis.wait_until_whole()
@@ -216,6 +226,9 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
         power = PowerCut(directory, masters, DISK_BYTES)
         stack.callback(power.close)
         clocks = WrongClocks(directory, *masters, *EXECUTORS)
+        disks = SlowDisks(directory, *masters, *EXECUTORS)
+        patches = {name: clocks.patches[name] + disks.patches[name] for name in clocks.patches}
+        patches |= {name: patches[name] + planted.BUGS[options.plant] for name in masters if options.plant}
         database = new_server(f"--bind-address=127.0.0.1,{OUTSIDE}", "--skip-name-resolve", DATABASE_CACHE)
         stack.callback(database.remove)
         database.start()
@@ -225,7 +238,7 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
             executors=len(EXECUTORS),
             slots=SLOTS,
             metadata_url=url if options.metadata == "database" else "",
-            patches=clocks.patches,
+            patches=patches,
             data_dir=directory,
             master_config=CONFIG,
             executor_config=EXECUTOR_CONFIG,
@@ -238,8 +251,8 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
         console.print("making the cluster old")
         past = Past(cluster)
         console.print(f"old jobs: {past.job_counts}")
-        nemesis = Nemesis(cluster, network, power, clocks, database, options.seed)
-        soak = Soak(cluster, past, nemesis, options.seed, options.faults_per_outage)
+        nemesis = Nemesis(cluster, Hardware(network, power, disks, clocks, database), options.seed)
+        soak = Soak(cluster, past, nemesis, options.seed, options.pairs)
         try:
             soak.run(options.seconds)
         finally:
@@ -251,8 +264,10 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
 @click.option("--seed", default=0, help="Seed of the choice of faults; 0: a random one.")
 @click.option("--metadata", type=click.Choice(["masters", "database"]), default="database", show_default=True)
 @click.option("--masters", default=3, show_default=True, help="The number of masters.")
-@click.option("--faults-per-outage", default=10, show_default=True, help="Other faults between two outages.")
-def main(seconds: float, seed: int, metadata: str, masters: int, faults_per_outage: int) -> None:
+@click.option("--pairs", default=5, show_default=True, help="Pairs of faults in a row; 0: only outages.")
+@click.option("--plant", type=click.Choice(list(planted.BUGS)), help="Plant this bug, which the soak should find.")
+@click.option("--logs", type=click.Path(path_type=Path), help="After a failure, copy the logs and the record here.")
+def main(seed: int, logs: Path | None, **options: Any) -> None:
     enter_own_network()
     logging.getLogger("tiflow.rpc.to_masters").setLevel(logging.ERROR)  # the impatient client warns at most faults
     seed = seed or random.SystemRandom().randrange(1, 1_000_000)
@@ -260,7 +275,7 @@ def main(seconds: float, seed: int, metadata: str, masters: int, faults_per_outa
     console.print(f"seed {seed}, directory {directory}")
     problems: list[str] = []
     try:
-        run_soak(directory, Options(seconds, seed, metadata, masters, faults_per_outage), problems)
+        run_soak(directory, Options(seed=seed, **options), problems)
     except Exception as error:  # noqa: BLE001  it is reported with the other problems
         traceback.print_exc()
         problems.append(f"the soak did not finish: {error!r:.500}")
@@ -268,6 +283,10 @@ def main(seconds: float, seed: int, metadata: str, masters: int, faults_per_outa
         shutil.rmtree(directory)
         console.print("no problems found")
         return
+    if logs is not None:
+        logs.mkdir(parents=True, exist_ok=True)
+        for file in [*directory.glob("*.log"), *directory.glob(f"{record.FILE}*")]:
+            shutil.copyfile(file, logs / file.name)
     for problem in problems[:SHOWN_MAX]:
         console.print(problem, style="red")
     console.print(

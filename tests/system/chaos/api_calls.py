@@ -1,4 +1,4 @@
-"""The workload for calls to a rate-limited API, which run in threads, have a cost, and snooze."""
+"""The workloads for calls to a rate-limited API, which run in threads."""
 
 import random
 from collections.abc import Sequence
@@ -29,3 +29,43 @@ class ApiCalls(Workload):
 
     def check_runs(self, every: Sequence[Attempt]) -> list[str]:
         return record.wrong_counts(record.of_kind(every, "api"), self.completed, self.CALLS)
+
+
+class RatedCalls(Workload):
+    """Bursts of calls that want more than their rate allows, and wait in workers that may be stalled."""
+
+    name = "rated"
+    CALLS = 8
+    RATE, WINDOW_S = 4, 3  #: of the limit `soak-rate`
+
+    def run(self, id: str, rng: random.Random) -> None:
+        for job in [self.call(f"{id}.{index}", "rated") for index in range(self.CALLS)]:
+            self.value(self.result(job))
+            delete(job)
+
+    def check(self, attempts: Sequence[Attempt]) -> list[str]:
+        return record.above_rate(record.of_kind(attempts, "rated"), self.RATE, self.WINDOW_S - record.LATE_S)
+
+    def check_runs(self, every: Sequence[Attempt]) -> list[str]:
+        return record.wrong_counts(record.of_kind(every, "rated"), self.completed, self.CALLS)
+
+
+class KeyedCalls(Workload):
+    """Calls under two limits: one for all of them, and one for each key. Some outlast a lease."""
+
+    name = "keyed"
+    thread_count = 4
+    pause_s = 0.3
+    ALL, EACH = 3, 2
+
+    def run(self, id: str, rng: random.Random) -> None:
+        job = self.call(id, "keyed", rng.choice((0, 0, 1)), rng.choice((0.3, 0.5, 1.0, 8.0)))
+        self.value(self.result(job))
+        delete(job)
+
+    def check(self, attempts: Sequence[Attempt]) -> list[str]:
+        calls = record.of_kind(attempts, "keyed")
+        problems = record.above_concurrency(calls, self.ALL)
+        for key in (0, 1):
+            problems += record.above_concurrency([call for call in calls if call.detail == key], self.EACH)
+        return problems

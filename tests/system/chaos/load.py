@@ -8,7 +8,7 @@ from pathlib import Path
 
 import tiflow
 from tests.support.cluster import Cluster, eventually
-from tests.system.chaos import api_calls, busy, integrations, outages, record, team, workloads
+from tests.system.chaos import api_calls, busy, integrations, outages, reads, record, signals, team, workloads
 from tests.system.chaos.deployed_app import DeployedApp
 from tests.system.chaos.patience import PATIENCE_S
 from tests.system.chaos.workloads import Schedule, Workload
@@ -34,6 +34,10 @@ WORKLOADS = (
     workloads.SharedWorkers,
     workloads.Backfills,
     api_calls.ApiCalls,
+    api_calls.RatedCalls,
+    api_calls.KeyedCalls,
+    signals.Listeners,
+    signals.SharedJobs,
 )
 
 
@@ -61,9 +65,11 @@ class Load:
             outages.LeasedCalls(client, app, self._impatient),
             outages.CallsAtMostOnce(client, app, self._impatient),
         ]
+        self._reads = reads.Reads(client, app, cluster)
         self.workloads = [
             *(kind(client, app) for kind in WORKLOADS),
             *self._leased,
+            self._reads,
             outages.Commands(client, app, self._impatient),
             integrations.OutboxOrders(client, app, cluster),
             integrations.CeleryTasks(client, app, cluster),
@@ -109,9 +115,8 @@ class Load:
 
     def close(self) -> None:
         """Close the idle connections, of which each thread may have left one on each master."""
-        self._client.close()
-        self._impatient.close()
-        self._team_client.close()
+        for client in (self._client, self._impatient, self._team_client, *self._reads.pinned.values()):
+            client.close()
 
     def busy_calls(self) -> int:
         return sum(workload.results for workload in self._busy)
@@ -130,6 +135,7 @@ class Load:
         for workload in self.workloads:
             problems += workload.check(unexcused)
             problems += record.stale_results(every, workload.fences)
+            problems += record.unknown_results(every, workload.fences)
             problems += workload.check_runs(every)
         for workload in self._leased:
             protected = record.protected(workload.own(every, workload.name), downtimes)

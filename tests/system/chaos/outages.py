@@ -76,7 +76,7 @@ class CallsAtMostOnce(OutageWorkload):
 
     def run(self, id: str, rng: random.Random) -> None:
         seconds = rng.choice((0.0, 0.5, 6.0))
-        job = self.call(id, "once", seconds, lease=LONG_LEASE_S)
+        job = self.call(id, rng.choice(("once", "once_in_thread")), seconds, lease=LONG_LEASE_S)
         ended = self.watched(job).wait(timeout=WAIT_S)
         if ended.state == "failed":
             assert "at_most_once" in ended.error, ended.error

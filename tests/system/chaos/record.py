@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 MOMENT_S = 2.0  #: how long the old attempts of an executor may still run after the executor was frozen
+LEASE_S = 3.0  #: the cluster's lease
+LATE_S = 0.5  #: how long a busy machine may take from the beginning of a function to its first line
 LONG_LEASE_S = 20.0  #: of the tasks that ask for a lease
 RENEWAL_S = 3.0  #: the part of a lease that may have passed before an outage, or that its renewal may take afterwards
 FILE = "records/record"  #: in the directory of the cluster; tasks may write only to its parent
@@ -119,6 +121,14 @@ def stale_results(attempts: Iterable[Attempt], fences: Mapping[str, int]) -> lis
     ]
 
 
+def unknown_results(attempts: Iterable[Attempt], fences: Mapping[str, int]) -> list[str]:
+    """A result comes from an attempt of its own task. See `stale_results` for `fences`."""
+    known = {(attempt.key, attempt.fence) for attempt in attempts}
+    return [
+        f"task {key} has the result of no attempt of its own" for key in fences if (key, fences[key]) not in known
+    ]
+
+
 def overlaps(attempts: Iterable[Attempt]) -> list[str]:
     """Two attempts of a task do not overlap, and the later attempt has the higher fencing token."""
     problems = []
@@ -194,6 +204,7 @@ def above_concurrency(attempts: Sequence[Attempt], concurrency: int) -> list[str
 
 
 def above_rate(attempts: Sequence[Attempt], starts: int, window_s: float) -> list[str]:
+    """A rate counts the times at which functions begin, and not the times at which the leader has granted them."""
     return [
         f"more than {starts} attempts began within {window_s:g} s, from {first} to {last}"
         for first, last in zip(attempts, attempts[starts:], strict=False)

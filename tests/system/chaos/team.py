@@ -33,38 +33,44 @@ def new_client(cluster: Cluster, admin: tiflow.Client) -> tiflow.Client:
 
 
 class Batches(Workload):
-    """Calls that share batches. Now and then, an item crashes its process, and only its own call may fail."""
+    """Calls that share batches. Some items are refused or crash their process, and only their calls may fail."""
 
     name = "batches"
     pause_s = 2.0
     CALLS = 12
+    REFUSED, CRASHING = -1, -2
 
     def __init__(self, client: tiflow.Client, app: DeployedApp) -> None:
         super().__init__(client, app)
         self._largest = 0  #: the most items in one batch
+        self._batches: dict[str, int] = {}  #: like `fences`, by the id of a call
 
     def run(self, id: str, rng: random.Random) -> None:
         numbers = rng.sample(range(1_000_000), self.CALLS)
-        jobs = {number: self.call(f"{id}.{number}", "squares", number) for number in numbers[::2]}
-        crashing = self.call(f"{id}.crash", "squares", -1) if rng.random() < 0.2 else None
-        jobs |= {number: self.call(f"{id}.{number}", "squares", number) for number in numbers[1::2]}
+        numbers += [number for number in (self.REFUSED, self.CRASHING) if rng.random() < 0.2]
+        rng.shuffle(numbers)
+        jobs = {number: self.call(f"{id}.{number}", "squares", (f"{id}.{number}", number)) for number in numbers}
 
         for number, job in jobs.items():
-            square, size, uid = self.result(job)
-            expect(square, number * number)
-            assert uid == self._uid, f"{job.id} has run as the user {uid} instead of {self._uid}"
-            self._largest = max(self._largest, size)
+            if number < 0:
+                ended = patiently(lambda job=job: job.wait(timeout=30))
+                expect((ended.state, "is refused" in ended.error), ("failed", number == self.REFUSED))
+            else:
+                square, size, uid, self._batches[f"{id}.{number}"] = self.result(job)
+                expect(square, number * number)
+                assert uid == self._uid, f"{job.id} has run as the user {uid} instead of {self._uid}"
+                self._largest = max(self._largest, size)
             delete(job)
-        if crashing is not None:
-            expect(patiently(lambda: crashing.wait(timeout=30)).state, "failed")
-            delete(crashing)
 
     def prepare(self) -> None:
         self._uid = patiently(lambda: self.client.projects.get(PROJECT)).uid
 
+    def check(self, attempts: Sequence[Attempt]) -> list[str]:
+        return record.stale_results(attempts, self._batches)
+
     def check_runs(self, every: Sequence[Attempt]) -> list[str]:
-        """A batch has no key and no fencing token, so it writes no record."""
-        return [] if self._largest > 1 else ["no calls have shared a batch"]
+        problems = record.unknown_results(every, self._batches)
+        return problems if self._largest > 1 else [*problems, "no calls have shared a batch"]
 
 
 class Rollbacks(Workload):

@@ -189,10 +189,8 @@ class LimitedCalls(Workload):
 
     def check(self, attempts: Sequence[Attempt]) -> list[str]:
         calls = record.of_kind(attempts, "limited")
-        # An attempt writes its first line some time after its start, and holds its share of the concurrency until
-        # then. So that many starts of an earlier window can appear in this window.
-        starts = self.RATE + self.CONCURRENCY
-        return record.above_concurrency(calls, self.CONCURRENCY) + record.above_rate(calls, starts, self.WINDOW_S)
+        problems = record.above_concurrency(calls, self.CONCURRENCY)
+        return problems + record.above_rate(calls, self.RATE, self.WINDOW_S - record.LATE_S)
 
 
 class Workflows(Workload):

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.system.chaos import leaks, record
+from tests.system.chaos import leaks, pauses, reads, record
 from tests.system.chaos.record import Attempt, Freeze, Outage
 
 
@@ -126,3 +126,19 @@ def test_a_leak_is_found(what: str):
     highest = 5 + leaks.TOLERANCES[what]
     assert not leaks.excesses("m1", baseline | {what: highest}, [baseline])
     assert leaks.excesses("m1", baseline | {what: highest + 1}, [baseline])
+
+
+def test_a_result_of_an_unknown_attempt_is_found():
+    assert not record.unknown_results(attempts(lines(1)), {"k": 1})
+    assert record.unknown_results(attempts(lines(1)), {"k": 2})
+
+
+def test_an_outdated_read_is_found():
+    assert not reads.went_back([("m1", "waiting"), ("m2", "running"), ("m3", "waiting"), ("m1", "succeeded")])
+    assert reads.went_back([("m1", "waiting"), ("m2", "missing")])
+    assert reads.went_back([("m1", "succeeded"), ("m2", "running")])
+
+
+@pytest.mark.parametrize(("times_s", "gap_s"), [([], 10), ([9, 14, 15, 19], 4), ([11, 18, 19], 7), ([11, 12, 30], 8)])
+def test_the_longest_pause_may_come_first_last_or_in_between(times_s: list[float], gap_s: float):
+    assert pauses.longest_gap_s(times_s, 10, 20) == gap_s

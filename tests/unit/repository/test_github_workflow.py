@@ -19,6 +19,17 @@ def test_the_tests_run_with_the_history_that_contains_the_previous_release(comma
     assert checkout["with"].get("fetch-depth") == 0
 
 
+def test_the_soak_and_new_seeds_run_every_night_and_a_failure_keeps_its_logs():
+    nightly = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_text())
+    ((*_, run, upload),) = [job["steps"] for job in nightly["jobs"].values()]
+    (schedule,) = nightly[True]["schedule"]  # YAML reads the key `on` as a boolean
+
+    assert schedule["cron"].endswith(" * * *")
+    assert '"$RUNNER_TEMP/nightly:/nightly"' in run["run"]
+    assert "scripts/nightly.sh /nightly" in run["run"]
+    assert (upload["if"], upload["with"]["path"]) == ("failure()", "${{ runner.temp }}/nightly")
+
+
 def test_the_demo_runs_with_each_supported_python_and_with_the_newest():
     assert JOBS["demo"]["strategy"]["matrix"]["python"] == [*PYTHONS, "3.x"]
 

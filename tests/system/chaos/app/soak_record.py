@@ -32,6 +32,16 @@ def stay_alive(kind: str, seconds: float, detail: int = 0, saved: int = 0, suffi
     return [attempt.key, attempt.fence]
 
 
+def batch_stays_alive(ids: list[str], seconds: float) -> int:
+    """Record an attempt for each item. A batch has no fencing token, so the time of its beginning serves as one."""
+    began = time.monotonic_ns()
+    while time.monotonic_ns() < began + seconds * 1e9:
+        for id in ids:
+            _write_lines({"kind": "item", "job": id, "key": id, "number": 0, "fence": began, "detail": 0}, 0)
+        time.sleep(2 * EVERY_S)
+    return began
+
+
 def _write_lines(fields: dict[str, object], seconds: float, suffix: str = "") -> None:
     fields = fields | {"host": os.readlink("/proc/self/ns/net")}
     end_s = time.monotonic() + seconds

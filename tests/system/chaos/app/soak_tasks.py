@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import datetime
+from functools import partial
 from hashlib import sha256
 
 import soak_record
@@ -20,6 +21,7 @@ soak_record.check_loadable(VERSION)
 KEEP_WARM = "5s"
 #: With `retries=-1`, a task is never given up, however many executors it loses.
 task = tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM)
+in_threads = partial(tiflow.task, retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, calls_per_worker=10)
 IN_ORDER = tiflow.Limit("soak-order", key="account", ordered=True)
 API = tiflow.Limit("soak-api", concurrency=4, rate="1000/s", cost="tokens")
 sharing = set()  #: the keys of the calls of `shared` that are running in this process
@@ -56,6 +58,37 @@ def leased(seconds, saves):
 @tiflow.task(at_most_once=True, keep_warm=KEEP_WARM)
 def once(seconds):
     return seconds, stay_alive("once", seconds)
+
+
+@tiflow.task(at_most_once=True, keep_warm=KEEP_WARM, calls_per_worker=10)
+def once_in_thread(seconds):
+    return seconds, stay_alive("once", seconds)
+
+
+@task
+def nothing():
+    pass
+
+
+@task
+def padded(seconds, size):
+    return "x" * size, stay_alive("padded", seconds)
+
+
+@tiflow.task(retries=-1, keep_warm=KEEP_WARM, priority=100)
+def bait(seconds):
+    """The priority gives a second attempt the next free slot."""
+    stay_alive("bait", seconds if tiflow.current().attempt == 1 else 0.5, suffix="-bait")
+
+
+@in_threads(limit=tiflow.Limit("soak-rate", rate="4/3s"))
+def rated():
+    return None, stay_alive("rated", 0.1)
+
+
+@in_threads(limit=[tiflow.Limit("soak-all", concurrency=3), tiflow.Limit("soak-each", concurrency=2, key="key")])
+def keyed(key, seconds):
+    return None, stay_alive("keyed", seconds, detail=key)
 
 
 @task
@@ -100,12 +133,14 @@ def gate(account):
 
 
 @tiflow.task(keep_warm=KEEP_WARM, batch_size=8, batch_wait="500ms", retries=3, backoff="300ms")
-def squares(numbers):
-    """Each result also has the size of the batch, and the user. A negative number crashes the process."""
-    time.sleep(0.3)
-    if min(numbers) < 0:
+def squares(items):
+    """Each result also has the size, the user and the token of its batch. -1 is refused, and -2 crashes."""
+    ids, numbers = zip(*items, strict=True)
+    batch = soak_record.batch_stays_alive(ids, 0.3)
+    if -2 in numbers:
         os._exit(1)
-    return [(number * number, len(numbers), os.getuid()) for number in numbers]
+    refusal = ValueError("this item is refused")
+    return [refusal if number < 0 else (number * number, len(numbers), os.getuid(), batch) for number in numbers]
 
 
 @task
@@ -129,7 +164,7 @@ def doomed(number):
     raise ValueError(f"{number} always fails")
 
 
-@tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, calls_per_worker=10)
+@in_threads()
 async def shared(seconds):
     """The value also tells how many calls were running in this process when this call began."""
     key, end_s = tiflow.current().key, time.monotonic() + seconds
@@ -145,7 +180,7 @@ async def shared(seconds):
 
 
 # On a busy machine, the leader may need several seconds for the two requests of an attempt.
-@tiflow.task(retries=-1, backoff_max="2s", keep_warm=KEEP_WARM, calls_per_worker=10, limit=API, timeout=20, grace=1)
+@in_threads(limit=API, timeout=20, grace=1)
 def api(tokens, hangs_once):
     current = tiflow.current()
     attempt = stay_alive("api", 60 if hangs_once and current.attempt == 1 else 0.3)
@@ -207,6 +242,19 @@ def fixed(total, fixed_in):
 @tiflow.workflow(keep_warm=KEEP_WARM)
 def in_line(account, position):
     return step(1, 0), entry(account, position, False), step(2, 0)
+
+
+@tiflow.workflow(keep_warm=KEEP_WARM)
+def listen():
+    events = []
+    while (event := tiflow.signal("paid").result()) != "stop":
+        events.append(event)
+    return events
+
+
+@tiflow.workflow(keep_warm=KEEP_WARM)
+def share(id):
+    return padded.options(id=id, keep="1d").start(0.4, 2_000).result()
 
 
 async def two_steps(total):
