@@ -183,6 +183,8 @@ def bind_an_executor(cluster: Cluster) -> None:
         cluster.compose("rm", "--force", "--stop", "--volumes", "executor-0")
         cluster.tiflow("executor", "drain", "--undo", "executor-0")
         cluster.tiflow("token", "revoke", "--certificates", "executor-0")
+        cluster.compose("exec", "-T", "prepare", "rm", "/keys/masters/executor-0.token")
+        cluster.compose("restart", "prepare")
         cluster.deploy("3m1e.yaml", **variables)
         cluster.shell_on_master(f"TIFLOW_PROJECT={project} /tiflow job run -- true")
         certificate = cluster.shell("executor-0", f"cat {EXECUTOR.data_dir}/tls/executor.pem")
