@@ -117,3 +117,20 @@ def test_timeouts_are_short_again_when_a_majority_is_fast():
 
         # election-timeout-max and a pre-vote; the time after it depends on split votes
         assert world.run(1.3, until=lambda: any(m.node.term > leader.node.term for m in world.members.values()))
+
+
+@pytest.mark.parametrize("last_stall_s", [1.2, 6.0])
+def test_a_split_vote_is_repeated_soon_although_a_follower_has_stalled_before(last_stall_s):
+    with slow_world(0, 0, 0) as world:
+        leader = world.run(5, until=world.leader)
+        term = leader.node.term
+        followers = [member for member in world.members.values() if member is not leader]
+        for _ in range(2):
+            followers[0].paused_until = world.clock.now + 4
+            world.run(5.5)
+        followers[0].paused_until = world.clock.now + last_stall_s
+        world.crash(leader, power=False)
+        world.run(last_stall_s)
+
+        assert world.run(2, until=world.leader)
+        assert world.leader().node.term > term + 1, "the first vote was not split"

@@ -315,7 +315,7 @@ class Core(Replication):
             # the library would answer pending proposals only when another entry overwrites them, or never
             self.fail_proposals()
         if state == LEADER:
-            self._failures = 0
+            self._failures = self._campaigns = 0
             self._campaign_now = False
             self.rounds_answered.clear()
             self._sent_at.clear()

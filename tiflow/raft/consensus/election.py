@@ -44,6 +44,7 @@ class Election(SyncObj):  # type: ignore[misc]
         self._pre_votes: set[str] = set()
         self.connected_at: dict[str, float] = {}  #: when each peer last connected
         self._failures = 0  # number of pre-votes and elections since the last contact with a leader
+        self._campaigns = 0  # number of elections among them
         self._leader_contact_at = -1e9
         #: like `_leader_contact_at`, but not reset when the connection ends
         self.leader_heard_at: float | None = None
@@ -66,7 +67,9 @@ class Election(SyncObj):  # type: ignore[misc]
         delay_s = self._raft_transport.slowness.of_majority_s(connected, len(self.peers) + 1)
         if delay_s and not self._delay_s and self.peers:
             log.info("raft_timeouts_extended", delay_s=round(delay_s, 1), reason="processes or disks are slow")
-        self._delay_s = delay_s
+        has_shrunk, self._delay_s = delay_s < self._delay_s, delay_s
+        if has_shrunk:
+            self._deadline = min(self._deadline, now_s() + self.election_max_s)
         self.conf.leaderFallbackTimeout = max(self._timing.leader_fallback_s, _FALLBACK_DELAYS * delay_s)
 
     @property
@@ -108,7 +111,7 @@ class Election(SyncObj):  # type: ignore[misc]
         if campaigning:
             self._campaign_now = False
             if self.state == CANDIDATE:
-                self._deadline = now_s() + self._retry_delay_s()  # retry soon after a split vote
+                self._deadline = now_s() + self._retry_delay_s(self._vote_wait_s())  # soon after a split vote
 
     @property
     def _disk_stalled(self) -> bool:
@@ -124,8 +127,9 @@ class Election(SyncObj):  # type: ignore[misc]
         if not self.peers:
             self._campaign_now = True
             return
-        self._pre_vote_id += 1
-        self._pre_votes = {self.selfNode.id}
+        if not (self._pre_votes and self._delay_s):  # the replies of slow members may arrive after several retries
+            self._pre_vote_id += 1
+            self._pre_votes = {self.selfNode.id}
         message = {
             "type": "pre_vote",
             "term": self.raftCurrentTerm,
@@ -136,12 +140,17 @@ class Election(SyncObj):  # type: ignore[misc]
         for peer in self.peers.values():
             self._raft_transport.send(peer, message)
 
-    def _retry_delay_s(self) -> float:
-        # back off exponentially: votes may wait for slow disks, and must arrive before the next election makes them
-        # stale
+    def _vote_wait_s(self) -> float:
+        """Return how long to wait for the votes of slow members, which the next election would make stale.
+
+        The wait grows only as elections fail, because the measured delay may be a stall that has ended."""
+        self._campaigns += 1
+        return min(self._timing.heartbeat_s * 2.0 ** min(self._campaigns, 16), _ELECTION_DELAYS * self._delay_s)
+
+    def _retry_delay_s(self, at_least_s: float = 0.0) -> float:
         backoff_s: float = self._timing.heartbeat_s * 2 ** min(self._failures, _BACKOFF_DOUBLINGS)
         self._failures += 1
-        return self._rng.uniform(0.5, 1.5) * max(backoff_s, _ELECTION_DELAYS * self._delay_s)
+        return self._rng.uniform(0.5, 1.5) * max(backoff_s, at_least_s)
 
     def _handle_pre_vote_request(self, peer: Peer, message: Message) -> None:
         now = now_s()
@@ -168,7 +177,8 @@ class Election(SyncObj):  # type: ignore[misc]
         return all(self.selfNode.id < name for name in self.peers.keys() - {lagging.id, leader.id})
 
     def _leader_timed_out(self, now: float) -> bool:
-        limit = now - self._election_min_s
+        has_leader = self._SyncObj__raftLeader is not None  # only a leader that may be slow deserves a longer wait
+        limit = now - (self._election_min_s if has_leader else self._timing.election_min_s)
         if self.state == LEADER:
             alive = sum((self.last_contact(peer) or 0.0) > limit for peer in self.peers.values())
             return not self.has_majority(1 + alive)
@@ -213,3 +223,6 @@ class Election(SyncObj):  # type: ignore[misc]
             self._leader_contact_at = -1e9
             delay_s = self._rng.uniform(0.5, 2.5) * self._timing.heartbeat_s
             self._deadline = min(self._deadline, now_s() + delay_s)
+        elif self._SyncObj__raftLeader is None and node.id == self._SyncObj__votedForNodeId:
+            # the vote for this candidate has set a timeout that may be extended
+            self._deadline = min(self._deadline, now_s() + self._timing.election_max_s)

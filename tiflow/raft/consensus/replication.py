@@ -51,7 +51,7 @@ class Replication(Election):
             self._raft_transport.send(node, notice)
             return
         self._leader_contact_at = self.leader_heard_at = now_s()
-        self._failures = 0
+        self._failures = self._campaigns = 0
         self._last_round = message["round"]
         leader_commit = message["commit_index"]
         if "chunk" in message:
