@@ -8,7 +8,7 @@ import pytest
 from tests.sim.raft.schedule import simulation
 from tests.sim.raft.weather import draw
 from tests.sim.raft.world import World
-from tiflow.raft.consensus.library import RaftLimits
+from tiflow.raft.consensus.library import FOLLOWER, RaftLimits
 from tiflow.raft.consensus.slowness import WINDOW_S
 
 STEP_S = 0.05
@@ -134,3 +134,18 @@ def test_a_split_vote_is_repeated_soon_although_a_follower_has_stalled_before(la
 
         assert world.run(2, until=world.leader)
         assert world.leader().node.term > term + 1, "the first vote was not split"
+
+
+def test_a_leader_that_has_stepped_down_is_not_awaited_although_all_members_have_stalled_before():
+    with slow_world(0, 0, 0) as world:
+        world.run(5, until=world.leader)
+        for _ in range(2):
+            for member in world.members.values():
+                member.paused_until = world.clock.now + 4
+            world.run(5.5)
+        leader = world.run(5, until=world.leader)
+        leader.loop.enter()
+        leader.node._core._SyncObj__setState(FOLLOWER)  # as when it has missed the replies of a majority
+        leader.node._core._SyncObj__raftLeader = None
+
+        assert world.run(2, until=world.leader)

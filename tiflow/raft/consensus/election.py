@@ -156,7 +156,7 @@ class Election(SyncObj):  # type: ignore[misc]
         now = now_s()
         ours = (self._wal[-1][2], self._wal.last_index)
         up_to_date = (message["last_log_term"], message["last_log_index"]) >= ours
-        is_time = self.may_vote and message["term"] >= self.raftCurrentTerm and self._leader_timed_out(now)
+        is_time = self.may_vote and message["term"] >= self.raftCurrentTerm and self._leader_timed_out(now, peer)
         reply = {
             "type": "pre_vote_reply",
             "term": self.raftCurrentTerm,
@@ -176,8 +176,9 @@ class Election(SyncObj):  # type: ignore[misc]
             return False
         return all(self.selfNode.id < name for name in self.peers.keys() - {lagging.id, leader.id})
 
-    def _leader_timed_out(self, now: float) -> bool:
-        has_leader = self._SyncObj__raftLeader is not None  # only a leader that may be slow deserves a longer wait
+    def _leader_timed_out(self, now: float, asking: Peer) -> bool:
+        # only a leader that may be slow deserves a longer wait, and one that asks for votes has stepped down
+        has_leader = self._SyncObj__raftLeader not in (None, asking)
         limit = now - (self._election_min_s if has_leader else self._timing.election_min_s)
         if self.state == LEADER:
             alive = sum((self.last_contact(peer) or 0.0) > limit for peer in self.peers.values())
