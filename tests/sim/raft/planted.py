@@ -250,6 +250,11 @@ PLANTS: Final[dict[str, Plant]] = {
         (Edit(Core, "leading", " and self._leading_term == self.raftCurrentTerm", ""),),
         seeds=(0, 48, 78),
     ),
+    "old-stall-delays-election": Plant(
+        (Edit(Election, "_retry_delay_s", "at_least_s)", "4 * self._delay_s)"),),
+        changes={"long_timeouts": True},
+        seeds=(7, 9, 10),
+    ),
     "unknown-said-as-failed": Plant(
         (
             Edit(

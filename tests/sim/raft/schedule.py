@@ -25,6 +25,7 @@ from tiflow.daemon.pacing import Starvation, starvation
 STEPS = 1500
 PREALLOCATE_BYTES = 4 * SECTOR_BYTES
 RETURN_PROBABILITY = 0.2  # probability that a schedule ends with `check_returning_member`
+FAILOVER_PROBABILITY = 0.1  # the same for `check_failover`, which is certain where old stalls can extend timeouts
 
 
 class Outcome(Struct, frozen=True):
@@ -74,6 +75,8 @@ def run(seed: int, *, changes: Mapping[str, Any] | None = None, steps: int = STE
         world.settle()
         if rng.random() < RETURN_PROBABILITY:
             world.check_returning_member()
+        elif weather.long_timeouts or rng.random() < FAILOVER_PROBABILITY:
+            world.check_failover()
     clients = world.clients
     return Outcome(
         len(world.oracle.applied), clients.acknowledged, clients.reads, clients.renewals, len(world.oracle.leaders)

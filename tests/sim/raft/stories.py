@@ -27,11 +27,6 @@ def _run_scenario(members: int, seed: int, script: Callable[[World], None], **li
         world.settle()
 
 
-def _wait(world: World, seconds: float) -> None:
-    end = world.clock.now + seconds
-    world.run_until(lambda: world.clock.now >= end, SETTLE_S, "wait")
-
-
 def _leader(world: World) -> Member:
     return next(member for member in world.members.values() if member.leads)
 
@@ -61,11 +56,11 @@ def stale_acknowledgement() -> None:
         c = next(other for other in others if other.leads)
         world.network.cuts.clear()
         _append(world, c, 1)
-        _wait(world, 0.5)
+        world.wait(0.5)
         world.clients.transfer(c, a.name)
         world.run_until(lambda: a.leads, SETTLE_S, "elect the first again")
         world.network.stalls.clear()
-        _wait(world, 0.2)
+        world.wait(0.2)
 
     _run_scenario(5, 1, script)
 
@@ -75,7 +70,7 @@ def power_cut_after_kill() -> None:
 
     def script(world: World) -> None:
         leader = _leader(world)
-        _wait(world, 1.5)  # until the commit hint, which is written once per second, is on disk
+        world.wait(1.5)  # until the commit hint, which is written once per second, is on disk
         member = _followers(world)[0]
         _append(world, leader, 3)
         world.run_once(leader)
@@ -88,7 +83,7 @@ def power_cut_after_kill() -> None:
         member.slow_until = 0.0
         world.crash(member, power=False)
         world.start(member)
-        _wait(world, 0.15)
+        world.wait(0.15)
         world.crash(member, power=True)
         world.start(member)
 
@@ -102,14 +97,14 @@ def read_on_deposed_leader() -> None:
     def script(world: World) -> None:
         old = _leader(world)
         others = [member for member in world.members.values() if member is not old]
-        _wait(world, 0.5)  # until its current round is answered
+        world.wait(0.5)  # until its current round is answered
         old.paused_until = float("inf")  # it receives nothing
         old.loop.shift -= SETTLE_S  # and its timers are not due
         world.run_until(lambda: any(other.node.is_leader for other in others), SETTLE_S, "elect another")
         _append(world, next(other for other in others if other.leads), 1)
         world.run_until(lambda: world.clients.acknowledged == 1, SETTLE_S, "commit")
         old.loop.start_coroutine(world.clients._read(old, "a"))
-        _wait(world, 0.1)
+        world.wait(0.1)
         old.loop.shift += SETTLE_S
 
     _run_scenario(3, 1, script)
@@ -154,7 +149,7 @@ def _restore_old_image(world: World) -> tuple[Member, Member, Member]:
     _append(world, leader, 5)
     world.run_until(lambda: world.clients.acknowledged == 5, SETTLE_S, "commit")
     world.cut(leader.name, restored.name)
-    _wait(world, 2.0)  # the leader steps down, so it cannot send the entries again
+    world.wait(2.0)  # the leader steps down, so it cannot send the entries again
     world.crash(restored, power=True)
     restored.disk.names = image
     restored.disk.sync(None)
@@ -172,7 +167,7 @@ def old_disk_image() -> None:
         world.deliver((leader.name, restored.name))
         world.crash(restored, power=True)
         world.network.cuts.remove(frozenset((restored.name, behind.name)))
-        _wait(world, 5.0)
+        world.wait(5.0)
         restored.is_learner = True  # so that the story ends only when it votes again
 
     _run_scenario(3, 1, script)
@@ -184,7 +179,7 @@ def old_disk_image_and_late_leader() -> None:
     def script(world: World) -> None:
         _, restored, behind = _restore_old_image(world)
         world.network.cuts.remove(frozenset((restored.name, behind.name)))
-        _wait(world, 0.7)
+        world.wait(0.7)
 
     for seed in range(4):  # an election may not be due in this time
         _run_scenario(3, seed, script)

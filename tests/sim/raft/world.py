@@ -15,7 +15,11 @@ from tiflow.errors import FailedPrecondition
 from tiflow.raft.network.transport import PEER_TIMEOUT_S
 
 EVENT_S = 1e-4  # virtual time between two events
-SETTLE_S = 60.0
+#: "Another master takes over within about a second" (docs/concepts/guarantees.md). The timers allow up to 1.9 s, if a
+#: follower first refuses a pre-vote, and the longest backoff follows.
+ELECTION_S = 2.0
+ELECTIONS_MAX = 10  # split votes are frequent here, because all members run in the same steps of time
+SETTLE_S = 6.0  # from the end of all faults: the timeout of a handover, which is 3 s, and a few elections
 MOVES_MAX = 2000  # rounds of messages at one virtual time
 RETURN_S = 3.0  # duration of the partition in `check_returning_member`
 
@@ -257,6 +261,7 @@ class World:
         """End all faults, and check that the members reach agreement and the clients' history is linearizable."""
         self.note("settle", "", "")
         self.network.end_faults()
+        self._await_pauses()
         for member in self.members.values():
             member.disk.repair()
             member.paused_until = member.slow_until = 0.0
@@ -268,6 +273,11 @@ class World:
         if anomaly is not None:
             raise Violation(f"the history of key {anomaly[0].key} is not linearizable:\n{picture(anomaly)}")
 
+    def _await_pauses(self) -> None:
+        """Let pauses run out. A stopped clock was set back for the whole pause, so its timers would be late."""
+        ends = [member.paused_until for member in self.members.values() if member.paused_until < float("inf")]
+        self.clock.now = max([self.clock.now, *ends])
+
     def check_returning_member(self) -> None:
         """Check that a partitioned member does not depose the leader, neither during nor after the partition."""
         self.run_until(lambda: not self._handing_over() and self._settled(), SETTLE_S, "end their transfers")
@@ -278,12 +288,57 @@ class World:
         away = self.rng.choice([name for name in self.names if name != leader.name])
         for other in [leader.name] if self.rng.random() < 0.5 else [name for name in self.names if name != away]:
             self.cut(away, other)
-        end = self.clock.now + RETURN_S
-        self.run_until(lambda: self.clock.now > end, SETTLE_S, "")
+        self.wait(RETURN_S)
         self.network.end_faults()
-        self.run_until(lambda: self.clock.now > end + RETURN_S / 2, SETTLE_S, "")
+        self.wait(RETURN_S / 2)
         if not leader.leads or leader.node.term != term:
             raise Violation(f"{away} was partitioned and deposed the healthy leader {leader.name}")
+
+    def check_failover(self) -> None:
+        """Check that a leader that is killed or frozen is replaced in time, even if a follower has stalled before."""
+        self.run_until(lambda: not self._handing_over() and self._all_know_leader(), SETTLE_S, "keep a leader")
+        leader = next(member for member in self.members.values() if member.leads)
+        others = [member for member in self.members.values() if member is not leader]
+        while len(others) > len(self.names) // 2 + 1:  # so that the election needs each of the remaining members
+            self._stop(others.pop(self.rng.randrange(len(others))))
+        # a slow majority cannot tell a frozen leader from a slow one, so it rightly waits longer
+        may_freeze = not any(member.transport.slowness.own_s() for member in (leader, *others))
+        slow = self.rng.choice(others)
+        for _ in range(2):
+            self._stall(slow, self.rng.choice((0.5, 2.0, 4.0)), then_s=0.5)
+        if may_freeze and self.rng.random() < 0.5:
+            self.note("pause", leader.name, "for good")
+            leader.paused_until = float("inf")
+        else:
+            self._stop(leader)
+        self._stall(slow, self.rng.choice((0.0, 1.2)))
+        self._await_leader(others)
+
+    def _await_leader(self, members: list[Member]) -> None:
+        """Limit the time for each election, because any limit for a series of split votes would fail by chance."""
+
+        def progress() -> tuple[bool, int]:
+            return any(member.leads for member in members), max(member.node.term for member in members)
+
+        for _ in range(ELECTIONS_MAX):
+            before = progress()
+            if before[0]:
+                return
+            self.run_until(lambda before=before: progress() != before, ELECTION_S, "hold an election")
+        raise Violation(f"{ELECTIONS_MAX} elections have produced no leader")
+
+    def _stop(self, member: Member) -> None:
+        self.crash(member, power=False)
+        member.paused_until = float("inf")
+
+    def _stall(self, member: Member, seconds: float, then_s: float = 0.0) -> None:
+        self.note("pause", member.name, f"{seconds} s")
+        member.paused_until = self.clock.now + seconds
+        self.wait(seconds + then_s)
+
+    def wait(self, seconds: float) -> None:
+        end = self.clock.now + seconds
+        self.run_until(lambda: self.clock.now >= end, seconds + 1, "wait")
 
     def cut(self, a: str, b: str) -> None:
         self.network.cuts.add(frozenset((a, b)))
@@ -303,7 +358,7 @@ class World:
             self.clock.now += 0.05
             self.oracle.step += 1
             for member in self.members.values():
-                if member.node is None:
+                if member.node is None and member.paused_until <= self.clock.now:
                     self.start(member)
             if all(self._move_all() for _ in range(MOVES_MAX)):
                 raise Violation("the members exchange messages without end")
@@ -313,6 +368,8 @@ class World:
         for pair in self._connectable():
             self.connect(*pair)
         for member in self.members.values():
+            if member.paused_until > self.clock.now:
+                continue
             while member.node is not None and member.loop.next_due() <= self.clock.now:
                 self.run_once(member)
                 moved = True

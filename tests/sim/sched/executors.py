@@ -63,7 +63,7 @@ class Executor:
         self.unreachable_until_ms = 0
         self.attempts = []  #: in the order of their arrival
         self._boot = 0
-        self._outages = 0
+        self.outages = 0
         masters.observers.append(self._check_leases)
         self.restart()
 
@@ -92,13 +92,13 @@ class Executor:
         if self.session is not None:
             self.session = None
             self.masters.close_session(self.uid)
-        self._outages += 1
+        self.outages += 1
         self._long_leases.renew(self.world.now_ms / 1_000)
-        self.world.after(LEASE_MS, self._lose_lease, self._outages)
-        self.world.after(self.world.delay_ms(), self._connect, self._outages)
+        self.world.after(LEASE_MS, self._lose_lease, self.outages)
+        self.world.after(self.world.delay_ms(), self._connect, self.outages)
 
     def _is_in_outage(self, outage):
-        return self.session is None and outage == self._outages
+        return self.session is None and outage == self.outages
 
     def _lose_lease(self, outage):
         if not self._is_in_outage(outage):

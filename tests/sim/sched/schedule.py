@@ -1,8 +1,9 @@
 """Random schedules of the scheduler, each reproducible by its seed.
 
 `masters` runs the real leader and three real `Machine`s. `clients`, `executors` and `workflows` model everything
-that sends actions to them, while `faults` breaks things. `oracle` checks the promises of tiflow all the time. Then
-the faults end, and all work must end too, and leave nothing behind (`liveness`).
+that sends actions to them, while `faults` breaks things. `oracle` checks the promises of tiflow all the time, and
+`recovery` checks how long failures delay the work. Then the faults end, and all work must end too, and leave nothing
+behind (`liveness`).
 """
 
 from contextlib import ExitStack
@@ -22,6 +23,7 @@ from tests.sim.sched.faults import Faults
 from tests.sim.sched.leases import KILL_S
 from tests.sim.sched.masters import Masters, Message
 from tests.sim.sched.oracle import Oracle, Violation, require
+from tests.sim.sched.recovery import Recovery
 from tests.sim.sched.workflows import SIGNAL_NAME
 from tests.sim.sched.world import Weather, World, crowded, draw, with_apis, with_long_leases, with_moves
 from tiflow.master.executors import lease_deadlines
@@ -99,12 +101,13 @@ def run(seed, *, changes=None, steps=STEPS, trace=None):
         clients, faults = Clients(world, masters), Faults(world, masters, executors)
         masters.receive(setting_project(Project(catalog.PROJECTS[1])))
         clients.spawn(clients.deploy())
-        draining = Draining(world, masters)
+        draining, recovery = Draining(world, masters), Recovery(world, masters, executors)
         if "start_burst" in weather.activities:
             world.after(BURST_AT_MS, clients.spawn, clients.start_burst())
         for _ in range(steps):
             draining.step()
             clients.step()
+            recovery.step()
             faults.step()
             world.counts["steps with a backlog"] += bool(
                 masters.state.index.sched_classes and not masters.state.index.free

@@ -12,6 +12,7 @@ from tiflow.sched.state.cluster import Bounds
 
 FAULTS = ("slow_threads", "damage_archive", "stop_database", "revert_database")
 STEP_S = 0.002  # so that threads end while the network is busy
+PAGE_S = 0.3  # fetching and writing a page of the archive takes about half as long
 EVENTS_PER_STEP = 4  # a request needs more events than one of tests.sim.raft
 
 
@@ -49,7 +50,12 @@ class StorageWorld(World):
                         task, master, node = leader.loop.create_task(request(leader)), leader, leader.node
             return False
 
-        self.run_until(done, SETTLE_S, what)
+        self.run_until(done, self._settle_s, what)
+
+    @property
+    def _settle_s(self):
+        """A master may first have to copy the archive, and a page may hold a single job."""
+        return SETTLE_S + PAGE_S * self.model.archive_changes
 
     # --- faults
 
@@ -120,6 +126,7 @@ class StorageWorld(World):
 
     def settle(self):
         self.network.end_faults()
+        self._await_pauses()
         for master in self.members.values():
             master.disk.repair()
             master.paused_until = master.slow_until = 0.0
@@ -127,20 +134,22 @@ class StorageWorld(World):
         if self.database is not None:
             self.database.down_until = 0.0
         end = max(self.clock.now, *(master.threads_slow_until for master in self.members.values())) + CALL_TIMEOUT_S
-        self.run_until(lambda: self.clock.now > end, SETTLE_S, "end their requests")
+        self.run_until(lambda: self.clock.now > end, self._settle_s, "end their requests")
         self.on_leader(self.clients.read_all, "answer reads")
         masters = self.members.values()
         self.on_leader(self.clients.write_once, "accept a write")
-        self.run_until(lambda: not self.model.state.index.ended.size, SETTLE_S, "archive the ended jobs")
-        self.run_until(lambda: all(map(self._is_current, masters)), SETTLE_S, "apply the log")
-        self.run_until(lambda: all(map(self._has_all, masters)), SETTLE_S, "complete their copies")
-        self.run_until(lambda: not any(m.copy.behind for m in masters), SETTLE_S, "report that")
-        self.run_until(lambda: not any(m.node._snapshots.saving for m in masters), SETTLE_S, "end their snapshots")
-        self.run_until(self._settled, SETTLE_S, "agree")
+        self.run_until(lambda: not self.model.state.index.ended.size, self._settle_s, "archive the ended jobs")
+        self.run_until(lambda: all(map(self._is_current, masters)), self._settle_s, "apply the log")
+        self.run_until(lambda: all(map(self._has_all, masters)), self._settle_s, "complete their copies")
+        self.run_until(lambda: not any(m.copy.behind for m in masters), self._settle_s, "report that")
+        self.run_until(
+            lambda: not any(m.node._snapshots.saving for m in masters), self._settle_s, "end their snapshots"
+        )
+        self.run_until(self._settled, self._settle_s, "agree")
         for master in masters:
             self.model.check_archive(master.name, master.archive)
         if self.database is not None:
-            self.run_until(self._is_mirrored, SETTLE_S, "update the database")
+            self.run_until(self._is_mirrored, self._settle_s, "update the database")
             self.model.check_database()
 
     def _is_mirrored(self):
