@@ -134,5 +134,5 @@ def report(world: World, holder: str, *added: Key, **fields: object) -> Orders:
 
 
 def add_executor(world: World, uid: str) -> None:
-    world.sessions[uid] = Mock(machine=uid, draining=False)
+    world.sessions[uid] = Mock(machine=uid, host=uid, draining=False)
     report(world, uid, is_first=True)

@@ -1,12 +1,14 @@
 """Decides which holders get the copies of a blob. No I/O."""
 
 from collections.abc import Callable, Collection, Mapping
+from operator import attrgetter
 from typing import NamedTuple
 
 from tiflow.daemon.pacing import in_slices
 from tiflow.master.blobs.catalog import BlobGroup, Catalog
 
 COPIES = 2
+_MACHINE, _HOST = attrgetter("machine"), attrgetter("host")
 
 
 class CopyTarget(NamedTuple):
@@ -17,9 +19,16 @@ class CopyTarget(NamedTuple):
     is_master: bool
     size_bytes: int
     projects: tuple[str, ...] = ()  #: see `Dedication.projects`
+    host: str = ""  #: of its address. Clones of a running machine have the same `machine`, and differ only in this
 
     def takes(self, project: str) -> bool:
         return not self.projects or project in self.projects
+
+
+def _spread(places: Collection[CopyTarget]) -> tuple[int, int, int]:
+    """Count the holders, their machines and their hosts, each up to COPIES."""
+    machines, hosts = set(map(_MACHINE, places)), set(map(_HOST, places))
+    return min(COPIES, len(places)), min(COPIES, len(machines)), min(COPIES, len(hosts))
 
 
 class Places:
@@ -30,20 +39,21 @@ class Places:
 
     def __init__(self, places: Mapping[str, CopyTarget], live: Collection[str]) -> None:
         self.all, self.live = places, live
-        self._goals: dict[str, tuple[int, int]] = {}
+        self._goals: dict[str, tuple[int, int, int]] = {}
 
-    def _goal(self, project: str) -> tuple[int, int]:
-        """Return how many copies the blobs of a project need, and on how many machines."""
+    def _goal(self, project: str) -> tuple[int, int, int]:
+        """Return how many copies the blobs of a project need, on how many machines, and at how many hosts."""
         if project not in self._goals:
-            machines = [place.machine for place in self.all.values() if place.takes(project)]
-            self._goals[project] = min(COPIES, len(machines)), min(COPIES, len(set(machines)))
+            self._goals[project] = _spread([place for place in self.all.values() if place.takes(project)])
         return self._goals[project]
 
     def layout(self) -> object:
         """Return a summary of the holders and their machines. When it changes, cached answers of `is_safe` are
         stale."""
         projects = {""}.union(*(place.projects for place in self.all.values()))  # "": all other projects
-        live = {(one.holder, one.machine, one.projects) for one in self.all.values() if one.holder in self.live}
+        live = {
+            (one.holder, one.machine, one.host, one.projects) for one in self.all.values() if one.holder in self.live
+        }
         return {project: self._goal(project) for project in projects}, live
 
     def of(self, group: BlobGroup, without: str = "") -> list[CopyTarget]:
@@ -57,31 +67,34 @@ class Places:
         copies = self.of(group, without)
         if group.is_scheduled and not any(place.is_master for place in copies):
             return False
-        count, machines = self._goal(group.project)
-        return len(copies) >= count and len({place.machine for place in copies}) >= machines
+        return _spread(copies) == self._goal(group.project)
+
+    def _overlap(self, project: str, place: CopyTarget, copies: Collection[CopyTarget]) -> tuple[bool, bool]:
+        """Whether a place shares its machine, and whether it shares its host, with copies that need another one."""
+        goal, reached = self._goal(project), _spread([place, *copies])
+        return bool(copies) and reached[1] < goal[1], bool(copies) and reached[2] < goal[2]
 
     def candidates(self, group: BlobGroup) -> list[CopyTarget]:
         """Return the places where a copy would make the blobs safer. Executors and emptier places come first."""
-        copies, (_, machines) = self.of(group), self._goal(group.project)
-        used = {place.machine for place in copies} if machines > 1 else set()
+        copies = self.of(group)
         found = [place for place in self.all.values() if place not in copies and place.takes(group.project)]
+        overlaps = {place: self._overlap(group.project, place, copies) for place in found}
         if group.is_scheduled and not any(place.is_master for place in copies):
-            return sorted(
-                (one for one in found if one.is_master), key=lambda one: (one.machine in used, one.size_bytes)
-            )
+            return sorted((one for one in found if one.is_master), key=lambda one: (overlaps[one], one.size_bytes))
+        least = min(overlaps.values(), default=None)
         return sorted(
-            (one for one in found if one.machine not in used), key=lambda one: (one.is_master, one.size_bytes)
+            (one for one in found if overlaps[one] == least), key=lambda one: (one.is_master, one.size_bytes)
         )
 
     def first_holders(self, project: str, accepts: Callable[[str], bool], preferred: str = "") -> list[str]:
         """Choose where to store a new blob: on `preferred` first, then on executors, the emptiest first."""
         chosen: list[CopyTarget] = []
-        count, machines = self._goal(project)
+        count = self._goal(project)[0]
         for place in sorted(
             self.all.values(), key=lambda one: (one.holder != preferred, one.is_master, one.size_bytes)
         ):
-            is_beside_copy = machines > 1 and any(one.machine == place.machine for one in chosen)
-            if len(chosen) < count and not is_beside_copy and place.takes(project) and accepts(place.holder):
+            is_apart = len(chosen) < count and not any(self._overlap(project, place, chosen))
+            if is_apart and place.takes(project) and accepts(place.holder):
                 chosen.append(place)
         return [place.holder for place in chosen]
 

@@ -192,15 +192,17 @@ class BlobReplicator:
                 session.draining or session.name in state.drains or (inventory and inventory.is_leaving)
             ):
                 size_bytes = inventory.size_bytes if inventory else 0
-                places[uid] = CopyTarget(uid, session.machine, False, size_bytes, self._dedication(uid))
+                places[uid] = CopyTarget(uid, session.machine, False, size_bytes, self._dedication(uid), session.host)
         for address in masters:
             inventory, host = inventories.get(address), address_host(address)
             if inventory:
-                places[address] = CopyTarget(address, inventory.machine, True, inventory.size_bytes)
+                places[address] = CopyTarget(address, inventory.machine, True, inventory.size_bytes, host=host)
             elif address == self.masters[0] or is_loopback(host):
-                places[address] = CopyTarget(address, self._machine, True, 0)
+                places[address] = CopyTarget(address, self._machine, True, 0, host=host)
             else:
-                places[address] = CopyTarget(address, host, True, 0)  # a guess, until the master reports its machine
+                places[address] = CopyTarget(
+                    address, host, True, 0, host=host
+                )  # a guess, until it reports its machine
         return Places(places, live)
 
     def is_down(self, holder: str) -> bool:

@@ -176,8 +176,8 @@ class ResultCopier:
 
     def _is_alone(self) -> bool:
         """Whether the cluster is a single machine with one executor, where a copy would protect nothing."""
-        machines = {place.machine for place in self._replicator.places().all.values()}
-        machines.update(session.machine for session in self._term.sessions.values())
+        machines = {(place.machine, place.host) for place in self._replicator.places().all.values()}
+        machines.update((session.machine, session.host) for session in self._term.sessions.values())
         return len(self._term.state.index.executors) <= 1 and len(machines) <= 1
 
     async def _copy_backlog(self, call: Call, job: _Job, executor: str, is_over: bool) -> None:

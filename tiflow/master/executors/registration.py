@@ -4,6 +4,7 @@ import asyncio
 
 import structlog
 
+from tiflow.base.addresses import address_host
 from tiflow.config.dedication import DedicatedConfig, parse_dedication
 from tiflow.errors import (
     AlreadyExists,
@@ -88,6 +89,7 @@ class Registration:
         session = Session(executor.uid, executor.incarnation, executor.name, self._throttle)
         session.draining, session.relay = hello.draining, caller.forwarded
         session.caller, session.key, session.machine = caller, hello.key[:KEY_BYTES], hello.machine[:64]
+        session.host = address_host(hello.address)
         session.exposure = Exposure.CREDENTIALS if hello.lacks_task_user else None  # until its first heartbeat
         self._leases.expect_heartbeat(session)
         self._sessions[executor.uid] = session

@@ -54,6 +54,7 @@ class Session:
         self.caller = Caller(STRANGER)  #: the executor's authenticated identity
         self.key = b""  #: see `security.task_tokens_and_tickets`
         self.machine = ""  #: see `store.holder.machine`
+        self.host = ""  #: see `CopyTarget.host`
         self.beat_at_s = float("-inf")  #: time of the event loop at the newest heartbeat
         self.silent_from_s = float("-inf")  #: time of the event loop from which a heartbeat counts as missed
         self.was_passed_over = False  #: whether calls may be waiting for the missed heartbeat

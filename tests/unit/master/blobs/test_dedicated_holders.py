@@ -40,7 +40,7 @@ class Leader:
         executor = Executor(uid, uid, "e:1", 1, "boot", dedication=Dedication(projects), binding=binding)
         self.world.replica.state.executors[uid] = executor
         session = self.world.sessions[uid] = Session(uid, 1, uid)
-        session.machine = machine or uid
+        session.machine = session.host = machine or uid
         session.caller = Caller(Principal(EXECUTOR, uid, projects=binding, proof="certificate"))
 
     async def report(self, uid: str, *added: Key, caller: Caller | None = None, **fields: object) -> Orders:
