@@ -3,8 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from hashlib import sha256
 
 import structlog
+from msgspec.structs import replace
 
 from tiflow.daemon.eventloop import next_round
 from tiflow.daemon.pacing import in_slices
@@ -18,6 +20,7 @@ from tiflow.master.context import Context
 from tiflow.master.views.problems import acknowledged_revision
 from tiflow.sched.actions.admin.destinations import record_told
 from tiflow.sched.state.access import Destination, Told
+from tiflow.sched.state.cluster import FORMAT
 from tiflow.views.health import leader_of
 from tiflow.views.overview import ClusterOverview
 
@@ -104,17 +107,25 @@ class Announcer:
     async def _send(
         self, destination: Destination, lane: Announcements, due: Sequence[Finding], ended: Sequence[Told]
     ) -> None:
-        is_delivered = False
+        is_delivered, incident = False, self._incident(destination, due)
+        closes = tuple(lane.closed_by(due, ended) - {incident})
         try:
-            message = await messages.announcement(self._context, due, ended)
+            message = replace(await messages.announcement(self._context, due, ended), opens=incident, closes=closes)
             is_delivered = await send_to(self._context, self._courier, destination, message, delivery.DELIVERY_S_MAX)
         finally:
             self._sending.remove(lane)
             if is_delivered:
-                lane.delivered(due, ended, self._now_s())
+                lane.delivered(due, ended, self._now_s(), incident)
                 self._has_news.set()
             else:
                 lane.failed(self._now_s())
+
+    def _incident(self, destination: Destination, due: Sequence[Finding]) -> str:
+        """Return `Message.opens`, which is the same for a repeated delivery. Only a person can close a failure."""
+        if not due or any(one.is_event for one in due) or self._context.state.cluster_row.format < FORMAT:
+            return ""
+        problems = sorted((one.key, one.is_critical, one.growth) for one in due)
+        return sha256(repr((destination.key, problems)).encode()).hexdigest()[:32]
 
     async def _replicate(self) -> None:
         """Keep `Destination.told` up to date. No message waits for this, because the log may be full."""

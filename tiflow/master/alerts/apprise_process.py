@@ -13,12 +13,34 @@ import signal
 import socket
 from contextlib import suppress
 from threading import Thread, get_ident
+from typing import Any
 
 FROZEN_S_MAX = 120  #: ends the process if a delivery never lets the other threads run
 REASON_CHARS_MAX = 4_000
+#: The services that open an incident for each message, by the URL parameter that names an incident. With "", Apprise
+#: cannot close an incident, or only in the process that has opened it.
+INCIDENT_KEYS = {
+    "dedup": "firehydrant goalert ilert incidentio opsimate pagerduty pagertree signl4 squadcast teampager",
+    "alias": "amonit",
+    "entity_id": "splunk",
+    "": "betterstack jira opsgenie spike xmatters",
+}
 
 
-def _deliver(order: dict[str, str], warnings: io.StringIO) -> str:
+def _notifications(service: Any, order: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the URL and the kind of each notification that a message needs. An end never opens an incident."""
+    name, url, kind = type(service).__name__.removeprefix("Notify").lower(), order["url"], order["kind"]
+    key = next((key for key, names in INCIDENT_KEYS.items() if name in names.split()), None)
+    if key is None:
+        return [(url, kind)]
+    if key not in service.template_args:  # older releases of Apprise close fewer incidents
+        return [] if kind == "success" else [(url, kind)]
+    keyed, action = f"{service.url()}&{key}=", "close" if name == "goalert" else "resolve"
+    opening = [] if kind == "success" else [(keyed + order["opens"] if order["opens"] else url, kind)]
+    return opening + [(f"{keyed}{one}&action={action}", "success") for one in order["closes"]]
+
+
+def _deliver(order: dict[str, Any], warnings: io.StringIO) -> str:
     """Send the message in `order`, or only check the URL if there is no body. Return the error, or ""."""
     import apprise
 
@@ -32,13 +54,15 @@ def _deliver(order: dict[str, str], warnings: io.StringIO) -> str:
         return f"Apprise does not accept this URL: {warnings.getvalue()}"
     if "body" not in order:
         return ""
-    kind = getattr(apprise.NotifyType, order["kind"].upper())  # it is not an enum in Apprise 1.9.0
-    if services.notify(order["body"], order["title"], kind, body_format=apprise.NotifyFormat.TEXT):
-        return ""
-    return warnings.getvalue() or "Apprise could not deliver the message"
+    for url, name in _notifications(services[0], order):
+        kind = getattr(apprise.NotifyType, name.upper())  # it is not an enum in Apprise 1.9.0
+        services = apprise.Apprise([url], asset=asset)
+        if not services.notify(order["body"], order["title"], kind, body_format=apprise.NotifyFormat.TEXT):
+            return warnings.getvalue() or "Apprise could not deliver the message"
+    return ""
 
 
-def _answer(master: socket.socket, order: dict[str, str]) -> None:
+def _answer(master: socket.socket, order: dict[str, Any]) -> None:
     warnings, thread = io.StringIO(), get_ident()  # Apprise returns only whether it succeeded, and logs the reason
     handler, logger = logging.StreamHandler(warnings), logging.getLogger("apprise")
     handler.addFilter(lambda record: record.thread == thread)  # other threads may log parts of other URLs

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from contextlib import closing
 from threading import Thread
+from typing import Any
 from urllib.parse import unquote
 
 from msgspec.structs import asdict
@@ -69,7 +70,7 @@ class Courier:
         except OSError as error:
             return f"the leader cannot run Apprise: {error}"
 
-    async def _ask(self, order: dict[str, str]) -> str:
+    async def _ask(self, order: dict[str, Any]) -> str:
         orders = await self.start()
         ours, theirs = socket.socketpair()
         with theirs:

@@ -43,6 +43,8 @@ class Message(Struct, frozen=True):
     title: str
     body: str
     kind: str  #: a `NotifyType` of Apprise
+    opens: str = ""  #: for services such as PagerDuty, the key of this message's incident, if tiflow will close it
+    closes: tuple[str, ...] = ()  #: the incidents whose problems have all ended, or are part of this message now
 
 
 def origin_of(context: Context) -> Origin:

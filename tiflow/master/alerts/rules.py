@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
 
+from msgspec.structs import replace
+
 from tiflow.master.alerts.findings import Finding, Key
 from tiflow.sched.state.access import Told
 
@@ -83,13 +85,20 @@ class Announcements:
             return findings, self._ended
         return [], []
 
-    def delivered(self, findings: Sequence[Finding], ended: Sequence[Told], now_s: float) -> None:
+    def closed_by(self, findings: Sequence[Finding], ended: Sequence[Told]) -> set[str]:
+        """Return the incidents that have no problem left once a message is delivered."""
+        told, leaving = self.told(), {one.key for one in findings} | {one.key for one in ended}
+        return {one.incident for one in told if one.incident} - {
+            one.incident for one in told if one.key not in leaving
+        }
+
+    def delivered(self, findings: Sequence[Finding], ended: Sequence[Told], now_s: float, incident: str = "") -> None:
         for finding in findings:
             self._unsent.pop(finding.key, None)
             tracked = self._tracked.setdefault(finding.key, _Tracked(now_s, now_s))
             if tracked.told is None:
                 tracked.announcements += 1
-            tracked.announced_s, tracked.told = now_s, finding.as_told()
+            tracked.announced_s, tracked.told = now_s, replace(finding.as_told(), incident=incident)
         for told in ended:
             self._tracked[told.key].told = None
         self._ended = []

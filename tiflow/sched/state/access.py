@@ -96,6 +96,7 @@ class Told(Record, frozen=True):
     growth: int = 0
     is_critical: bool = False
     is_infrastructure: bool = False
+    incident: Annotated[str, Since(5)] = ""  #: see `Message.opens`
 
 
 class Destination(Record, frozen=True):
