@@ -1,8 +1,9 @@
 """The threads that tiflow starts in the processes of users."""
 
 import threading
+import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from typing import Any
@@ -12,6 +13,7 @@ from tiflow.base.task_variables import call_variables
 #: time after which a waiting thread wakes up and waits again. Python handles Ctrl-C in the main thread, but does not
 #: always wake it up for that
 WAIT_S_MAX = 0.5
+HEAD_START_S = 0.2  #: time that the first master has for a new connection, before the others are tried too
 
 
 class OwnThread(threading.Thread):
@@ -58,6 +60,32 @@ class OnDemandThreads:
                     return
                 work = self._due.popleft()
             work()
+
+
+def first_to_connect(addresses: Sequence[str], connect: Callable[[str], object], timeout_s: float) -> str:
+    """Return the first address for which `connect` raises no error, or "". It must send no request.
+
+    The first address has a head start. Its attempt continues beside the others, so a slow link loses no time.
+    """
+    ended, connected, until_s = threading.Semaphore(0), [], time.monotonic() + timeout_s
+
+    def attempt(address: str) -> None:
+        with suppress(Exception):  # the caller's own attempt explains the failure
+            connect(address)
+            connected.append(address)
+        ended.release()
+
+    running = 0
+    with suppress(RuntimeError):  # no thread can be started
+        for group, wait_s in (addresses[:1], HEAD_START_S), (addresses[1:], timeout_s):
+            for address in () if connected else group:
+                OwnThread(target=attempt, args=(address,), name="tiflow-connect", daemon=True).start()
+                running += 1
+            while (
+                running and not connected and ended.acquire(timeout=max(0, min(wait_s, until_s - time.monotonic())))
+            ):
+                running -= 1
+    return connected[0] if connected else ""
 
 
 def resolve(futures: Iterable[Future[Any]], read: Callable[[], Any]) -> None:

@@ -50,6 +50,7 @@ class Channel:
         self.host = MASTER_HOST if to_master else address_host(address)  #: what the certificate must name
         self._context: ssl.SSLContext | None = None
         self._idle: list[tuple[Duplex, float]] = []  #: each with the time of its last use
+        self._prepared: list[tuple[Duplex, float]] = []  #: the same for new connections; see `prepare`
         self._wires: dict[int, weakref.ref[Wire]] = {}  #: includes the connections that are in use
         self._calls: dict[int, weakref.ref[Call | Duplex]] = {}
         after_fork(self._close_sockets)
@@ -62,11 +63,15 @@ class Channel:
 
     def duplex(self, path: str, timeout_s: float, metadata: Metadata) -> Duplex:
         """Open a stream on a new connection. Raises CallError."""
-        stream = self._connect(timeout_s)
+        stream = _take_usable(self._prepared) or self._connect(timeout_s)
         self.cancel_at_close(stream)
         with unsent():
             stream.begin(self.headers(path, metadata))
         return stream
+
+    def prepare(self) -> None:
+        """Open the connection for the next call or stream. Raises CallError."""
+        self._prepared.append((self._connect(CONNECT_S), time.monotonic()))
 
     def headers(self, path: str, metadata: Metadata, timeout_s: float | None = None) -> Headers:
         if timeout_s is not None and timeout_s < 1e7:  # gRPC allows eight digits
@@ -85,21 +90,16 @@ class Channel:
         """Cancel all calls, and close all connections."""
         for call in _living(self._calls):
             call.cancel()
-        self._idle.clear()
+        self._idle, self._prepared = [], []
 
     def _close_sockets(self) -> None:
         """Close a forked child's copies of the sockets. Sending anything would corrupt the parent's connections."""
         for wire in _living(self._wires):
             wire.socket.close()
-        self._idle.clear()
+        self._idle, self._prepared = [], []
 
     def _take_connection(self, left_s: float) -> Duplex:
-        with suppress(IndexError):
-            while True:
-                connection, used_s = self._idle.pop()
-                if time.monotonic() < used_s + IDLE_S_MAX and connection.is_reusable():
-                    return connection
-        return self._connect(left_s)
+        return _take_usable(self._idle) or _take_usable(self._prepared) or self._connect(left_s)
 
     def _give_back(self, connection: Duplex) -> None:
         if len(self._idle) < IDLE_MAX:
@@ -116,6 +116,15 @@ class Channel:
             connection = Duplex(wire)
             connection.open(timeout_s)
         return connection
+
+
+def _take_usable(connections: list[tuple[Duplex, float]]) -> Duplex | None:
+    with suppress(IndexError):
+        while True:
+            connection, used_s = connections.pop()
+            if time.monotonic() < used_s + IDLE_S_MAX and connection.is_reusable():
+                return connection
+    return None
 
 
 @contextmanager

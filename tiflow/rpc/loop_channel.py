@@ -437,6 +437,14 @@ def _connection_for(channel: Channel) -> _Connection:
     return connection
 
 
+async def prepare(channel: Channel) -> None:
+    """Like `Channel.prepare`, for the calls of this event loop."""
+    connection = _connection_for(channel)
+    await asyncio.wait([connection._connecting])  # unlike `await`, this leaves the task to others if it is canceled
+    if not connection._is_open:
+        raise no_answer()
+
+
 def _leave_to_parent() -> None:
     for connection in _connections:
         connection.leave_to_parent()

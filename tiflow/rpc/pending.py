@@ -19,12 +19,13 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from tiflow.base.systems import after_fork
-from tiflow.base.threads import OnDemandThreads, resolve
+from tiflow.base.threads import OnDemandThreads, first_to_connect, resolve
 from tiflow.python import running
 from tiflow.python.future import Future
 from tiflow.rpc.channel import Call, Channel, only_reply
 from tiflow.rpc.request_timeouts import UNLIMITED, Wait
 from tiflow.rpc.status import Interrupted, Metadata
+from tiflow.rpc.wire import first_to_attach
 
 T = TypeVar("T")
 
@@ -151,6 +152,25 @@ def blocking(work: Callable[[], T]) -> Waiting[T]:
     _threads.run(partial(resolve, [future], work))
     yield Done(future)
     return future.result()
+
+
+class FirstConnection(Pending):
+    """Precedes `address()`, which returns the first of several servers that accepts a connection, or ""."""
+
+    def __init__(self, channels: dict[str, Channel], timeout_s: float) -> None:
+        self._channels, self._timeout_s, self._found = channels, timeout_s, ""
+
+    async def ready(self) -> None:
+        from tiflow.rpc.loop_channel import prepare  # h2 is slow to import
+
+        if not self.is_awaited:  # only once, or a series of very short waits would never get past it
+            self.is_awaited, channels = True, self._channels
+            self._found = await first_to_attach(list(channels), lambda one: prepare(channels[one]), self._timeout_s)
+
+    def address(self) -> str:
+        if self.is_awaited:
+            return self._found
+        return first_to_connect(list(self._channels), lambda one: self._channels[one].prepare(), self._timeout_s)
 
 
 class Replies(Pending):

@@ -40,7 +40,7 @@ from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.leader_search import Backoff, LeaderSearch
 from tiflow.rpc.metadata import AUTHORIZATION, PROJECT, RENEWS, STALE, USER, own_name
 from tiflow.rpc.outage_probes import Outage, keep_probing
-from tiflow.rpc.pending import Items, Pause, Replies, Waiting, blocking, each, finish
+from tiflow.rpc.pending import FirstConnection, Items, Pause, Replies, Waiting, blocking, each, finish
 from tiflow.rpc.request_timeouts import Patience, Wait
 from tiflow.rpc.status import (
     CallError,
@@ -137,6 +137,7 @@ class MasterChannel:
         self.times_closed = 0  #: lets a caller see that `close` has ended its call
         self.gone = ""  #: why the cluster will never answer again; "": it may answer
         self.preferred = self.addresses[0]  #: address of the master that is tried first
+        self.is_new = len(self.addresses) > 1  #: whether the next call begins with `_Attempts.choose_master`
         self.stale_address = ""  #: address of a master that may answer reads from its own copy of the state
         self.on_slow: Callable[[], None] = lambda: None  #: called while masters answer, but cannot process a call
         self.why_unavailable: Callable[[], str] = lambda: ""  #: explains why such a call failed; "": unknown
@@ -223,6 +224,8 @@ class MasterChannel:
         attempts = _Attempts(self, request, wait, timeout_s=timeout_s)
         if self.outage is not None:
             yield from attempts.check_outage()
+        if self.is_new:
+            yield from attempts.choose_master()
         while True:
             if stop is not None and stop.is_set():
                 raise outcome_unknown("the client has stopped waiting", request.advice())
@@ -268,6 +271,8 @@ class MasterChannel:
         kind, data = type(request), codec.encode_request(request)
         waited_s = min(waited_s, max(0.0, self.timeout_s - FIRST_ATTEMPT_S_MAX))
         attempts = _Attempts(self, request, wait, waited_s=waited_s)
+        if self.is_new:
+            finish(attempts.choose_master())
         if failed is not None and failed[1].code() is not StatusCode.UNAUTHENTICATED:  # the token may be new
             finish(attempts.failed(*failed, write=True))
         while stop is None or not stop.is_set():
@@ -405,6 +410,8 @@ class MasterChannel:
                 attempts = _Attempts(self, sent, wait, timeout_s=timeout_s)
                 if self.outage is not None:
                     yield from attempts.check_outage()
+                if self.is_new:
+                    yield from attempts.choose_master()
             address = attempts.address
             kind, metadata = type(sent), self.metadata(address)
             channel = yield from self._opening(address)
@@ -549,6 +556,15 @@ class _Attempts:
         """Refuse a request during a known outage, unless it needs no leader or has its own time limit."""
         if not (self._request.anywhere or self._master.stale_address or self._own_timeout_s):
             yield from self._master.refusing_in_outage(self._wait)
+
+    def choose_master(self) -> Waiting[None]:
+        """Begin with the master that connects first. Only connections compete, so no request is sent twice."""
+        master = self._master
+        yield from master._opening(self.address)
+        first = FirstConnection({one: master.channel(one) for one in self._search.masters}, self.attempt_s())
+        yield first
+        master.preferred, master.is_new = first.address() or master.preferred, False
+        self._begin_search()
 
     def attempt_s(self, size_bytes: int = 0) -> float:
         limit_s = FIRST_ATTEMPT_S_MAX if len(self._untried) > 1 else ATTEMPT_S_MAX

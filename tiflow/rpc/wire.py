@@ -7,13 +7,14 @@ import ssl
 import struct
 import time
 import weakref
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from tiflow.base.addresses import address_host, address_port
-from tiflow.base.threads import OwnThread, resolve
+from tiflow.base.threads import HEAD_START_S, OwnThread, resolve
 
 READ_BYTES, WINDOW_BYTES = 1 << 18, 8 << 20
 #: Each read first allocates a buffer of this size. From 128 KiB on, the C library maps new pages for such a buffer,
@@ -139,6 +140,31 @@ async def attach(protocol: Any, address: str, context: ssl.SSLContext | None, ho
             await loop.create_connection(lambda: protocol, *other, ssl=context, server_hostname=name)
             return
     await loop.create_connection(lambda: protocol, *last, ssl=context, server_hostname=name)
+
+
+async def first_to_attach(
+    addresses: Sequence[str], connect: Callable[[str], Awaitable[None]], timeout_s: float
+) -> str:
+    """Like `threads.first_to_connect`, for an event loop."""
+    import asyncio
+
+    start = asyncio.ensure_future  # noqa: TID251  all outcomes are read below, and clients do not have `Scope`
+    attempts = {start(connect(addresses[0])): addresses[0]}
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for _ in range(20):  # in steps, so that a busy loop does not use up the head start
+                    done, running = await asyncio.wait(attempts, timeout=HEAD_START_S / 20)
+                    if done:
+                        break
+                if all(one.exception() for one in done):
+                    attempts |= {start(connect(one)): one for one in addresses[1:]}
+                    running = attempts.keys() - done
+                while running and all(one.exception() for one in done):
+                    done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        connected = [address for one, address in attempts.items() if not (one.cancel() or one.exception())]
+    return connected[0] if connected else ""
 
 
 def time_until(deadline_s: float) -> float:

@@ -18,7 +18,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias
 
@@ -27,6 +27,7 @@ from msgspec import Struct
 from tiflow.base.addresses import address_host, address_port
 from tiflow.base.files import memory_file
 from tiflow.base.startup import Deferred
+from tiflow.base.threads import first_to_connect
 from tiflow.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from tiflow.security.local_key import LocalKey
 from tiflow.security.principal import MASTER, MASTER_HOST, Principal
@@ -462,13 +463,8 @@ def trust_by_fingerprint(addresses: Sequence[str], fingerprint: str) -> Tls:
         Unavailable: No master answers.
         Unauthenticated: All masters use a different CA.
     """
-    silent = []
-    for address in addresses:
-        try:
-            shown = shown_authorities(address)
-        except OSError as error:
-            silent.append(_describe_silence(address, error))
-            continue
+    silent: list[str] = []
+    for _, shown in _ask_for_authorities(addresses, silent):
         for pem in shown:
             if fingerprint in fingerprints(pem.encode()):
                 return Tls("the CA that the token names", ca_pem=pem.encode())
@@ -482,17 +478,23 @@ def trust_by_fingerprint(addresses: Sequence[str], fingerprint: str) -> Tls:
 
 def trust_on_first_use(addresses: Sequence[str]) -> Tls:
     """Return the settings of a client that trusts the CA of the first master that answers. Raises Unavailable."""
-    silent = []
-    for address in addresses:
-        try:
-            shown = shown_authorities(address)
-        except OSError as error:
-            silent.append(_describe_silence(address, error))
-            continue
+    silent: list[str] = []
+    for address, shown in _ask_for_authorities(addresses, silent):
         if shown:
             return Tls(f"the CA that {address} has shown", ca_pem="".join(shown).encode())
         silent.append(f"{address}: is not a master")
     raise Unavailable(f"no master answers with TLS: {'; '.join(silent)}")
+
+
+def _ask_for_authorities(addresses: Sequence[str], silent: list[str]) -> Iterator[tuple[str, list[str]]]:
+    """Yield each server's `shown_authorities`, the quickest server first. Describe the failures in `silent`."""
+    ask = cache(shown_authorities)
+    first = first_to_connect(addresses, ask, FETCH_S_MAX) if len(addresses) > 1 else ""
+    for address in sorted(addresses, key=lambda one: one != first):
+        try:
+            yield address, ask(address)
+        except OSError as error:
+            silent.append(_describe_silence(address, error))
 
 
 def _describe_silence(address: str, error: OSError) -> str:

@@ -473,6 +473,7 @@ def test_short_waits_do_not_keep_asking_a_silent_master(client: Client, master: 
         silent = f"127.0.0.1:{listener.getsockname()[1]}"
         with Client([silent, master.address]) as polling:
             job = tiflow.Job(polling, "a", uid)
+            polling.services.masters.is_new = False  # as if the master had answered earlier calls
 
             with pytest.raises(TimeoutError) as caught:
                 job.wait(timeout=0)

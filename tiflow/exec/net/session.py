@@ -38,6 +38,7 @@ from tiflow.exec.sandboxes.confinement import reads_credentials
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.leader_search import LeaderSearch
 from tiflow.rpc.status import CallError, StatusCode, is_ours
+from tiflow.rpc.wire import first_to_attach
 from tiflow.security.local_key import LocalKey
 from tiflow.spec.causes import Cause
 from tiflow.spec.deployed.calls import OUTDATED
@@ -144,6 +145,9 @@ class LeaderSession:
 
     async def run(self) -> None:
         """Stay connected to the leader. Raises a TiflowError if the leader rejects this executor."""
+        if len(self._masters) > 1:
+            quickest = await first_to_attach(self._masters, self._probe, self._timing.connect_s_max)
+            self._search.address = quickest or self._search.address
         while not self._closing:
             if self._agent.executor_lease.has_lapsed:
                 await self._start_incarnation()
@@ -569,8 +573,12 @@ class LeaderSession:
             await asyncio.sleep(PROBE_S)
             self._unreachable[leader] = now()
             with contextlib.suppress(TimeoutError, CallError):
-                async with connect(leader, self._credentials, self._timing.connect_s_max):
-                    raise _Redirect(leader)
+                await self._probe(leader)
+                raise _Redirect(leader)
+
+    async def _probe(self, address: str) -> None:
+        async with connect(address, self._credentials, self._timing.connect_s_max):
+            pass
 
     # ---- messages from the leader
 

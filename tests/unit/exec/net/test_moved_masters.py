@@ -42,6 +42,7 @@ def tried_by(client: Client, sandboxes: SandboxPool) -> list[str]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(client.services.masters, "channel", refuse)
+        patch.setattr(client.services.masters, "is_new", False)  # only the attempts of the call count
         with pytest.raises(Unavailable):
             client.services.masters.call(ListExecutors())
     return tried
