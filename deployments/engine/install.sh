@@ -15,7 +15,7 @@ SELF=$(readlink -f "${BASH_SOURCE[0]}")
 HERE=$(dirname "$SELF")
 CHECKOUT=$HERE/../..
 PREFIX=/opt/tiflow PYTHON=python3 ROLE='' DRY_RUN='' UNFINISHED='' SCRATCH='' SOFTWARE=''
-HAS_CHOSEN_PYTHON='' DELETE_DATA=''
+HAS_CHOSEN_PYTHON='' DELETE_DATA='' YES=''
 SETUP=() # the options for tiflow/cli/install
 trap 'rm -rf "$UNFINISHED" "$SCRATCH"' EXIT
 # Each version has a copy of this script, which manages the installation that it is part of.
@@ -59,7 +59,7 @@ Without a role, manage only the software. Running processes keep their version u
   remove VERSION    remove a version that is not current and not running
   prune             remove all versions that are not current, previous or running
   uninstall         stop and remove the services and the software; keep the data and the settings, unless you add
-                    --delete-data
+                    --delete-data; ask first if other masters need this one for their majority, unless you add --yes
 
   --prefix DIR      directory of the installation (default: $PREFIX)
   --python PROGRAM  Python 3.11 or newer (default: python3); an installed version is built again with it
@@ -466,11 +466,21 @@ delete_data() {
     echo "deleted the data and the settings; kept the accounts, the backups and the copies of the keys"
 }
 
+confirm_uninstall() {
+    local answer
+    [ -z "$YES" ] && systemctl is-active --quiet tiflow-master || return 0
+    "$PREFIX/current/bin/python" -P -m tiflow.cli.install.uninstall && return
+    [ -t 0 ] || fail "nothing has changed; to uninstall this master anyway, add --yes"
+    read -r -p "Uninstall this master anyway? [y/N] " answer || true
+    [[ ${answer,,} = @(y|yes) ]] || fail "not confirmed; nothing has changed"
+}
+
 # Needs no Python, so that it also removes an installation that does not start. The lock file stays for a repetition.
 uninstall() {
     local version pids has_services=''
     [ "$PREFIX" != /opt/tiflow ] || [ ! -d /run/systemd/system ] || has_services=yes
     [ -n "$has_services" ] || [ -z "$DELETE_DATA" ] || fail "--delete-data: $PREFIX has no services; omit the option"
+    [ -z "$has_services" ] || confirm_uninstall
     [ -z "$has_services" ] || remove_services
     for version in $(versions); do
         pids=$(processes "$version")
@@ -516,6 +526,7 @@ while [ $# -gt 0 ]; do
     --single | --upgrade) set_role "$1" ;;
     --dry-run) DRY_RUN=yes && SETUP+=("$1") ;;
     --delete-data) DELETE_DATA=yes ;;
+    --yes) YES=yes ;;
     -h | --help | help) usage && exit ;;
     -*) fail "unknown option $1; see --help" ;;
     *) words+=("$1") ;;
@@ -530,6 +541,7 @@ done
 [[ $ROLE = --replace-master || ${SETUP[*]} = *--restore=* || ${SETUP[*]} != *--keys=* ]] ||
     fail "--keys needs --replace-master or --restore; see --help"
 [[ -z $DELETE_DATA || ${words[*]} = uninstall ]] || fail "--delete-data needs the command uninstall; see --help"
+[[ -z $YES || ${words[*]} = uninstall ]] || fail "--yes needs the command uninstall; see --help"
 [[ $ROLE = --single || ${SETUP[*]} != *--restore=* ]] || fail "--restore needs --single; add further masters afterwards"
 [[ ${SETUP[*]} = *--restore=* || ${SETUP[*]} != *--allow-loss* ]] || fail "--allow-loss needs --restore; see --help"
 [[ $ROLE != @(--join|--replace-master) || ${SETUP[*]} != *--backup-to=* ]] ||

@@ -13,6 +13,7 @@ directory that root has created stays root's until systemd starts the service, a
     replacement  puts this machine in the place of a lost master
     backups    sets up the destination of the backups, and restores a lost cluster
     growth     turns a single master into several, and writes and reads the file with which the others join
+    uninstall  checks whether the other masters need this one
     services   starts the master and the executor, and waits until they work
     settings   creates the settings files, and changes the few keys that growing and --task-user need
     accounts   creates the users, and keeps other services from running the code of tasks

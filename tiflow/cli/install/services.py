@@ -64,14 +64,19 @@ def wait_for_master(host: Host, *, needs_leader: bool = True) -> None:
     wait(host, MASTER, problem)
 
 
-def check_other_masters(host: Host) -> None:
-    """Raise FailedPrecondition if the cluster works now, but would lose its majority while this master restarts."""
+def missing_voters(host: Host) -> list[str] | None:
+    """If the cluster works now, but other masters need this one for a majority, return the ones that cannot vote."""
     own = settings.read_master(host).advertise_addr
     with connect(host) as client:
         masters = client.admin.raft_status()
     others = [one for one in masters if one.address != own]
     down = [one.address for one in others if not can_vote(one)]
-    if not diagnose(masters) and len(others) - len(down) <= len(masters) // 2:
+    return down if others and not diagnose(masters) and len(others) - len(down) <= len(masters) // 2 else None
+
+
+def check_other_masters(host: Host) -> None:
+    """Raise FailedPrecondition if the cluster works now, but would lose its majority while this master restarts."""
+    if (down := missing_voters(host)) is not None:
         raise FailedPrecondition(
             f"restarting this master would stop the cluster, because {', '.join(down)} cannot vote; wait until "
             "`tiflow raft status` shows all masters, and repeat the command"
