@@ -212,7 +212,7 @@ class Client(Connection):
 
         Args:
             limit: Maximum number of jobs.
-            state: One or more states, for example "running". Default: all states.
+            state: One or more states, for example "running", which includes "snoozed". Default: all states.
             project: One or more projects. Default: all projects.
             type: One or more types, for example "command". Default: all types.
             labels: Labels that a job must have.
@@ -225,8 +225,9 @@ class Client(Connection):
             submitted_before_ms: Only list jobs that were submitted before this time.
             ended_after_ms: Only list jobs that ended after this time.
             ended_before_ms: Only list jobs that ended before this time.
-            arguments: Only list jobs whose short preview, `JobInfo.arguments`, contains exactly this text. For a
-                viewer, this filter raises PermissionDenied.
+            arguments: Only list jobs whose short preview, `JobInfo.arguments`, shows this whole argument, such as
+                "customer=7". Other text matches any part of the preview, and bulk actions refuse it. For a viewer,
+                this filter raises PermissionDenied.
             version: Only list jobs whose last attempt used this version of their app; see `JobInfo.version`.
             before_uid: To get the next page, pass the `next` attribute of the previous page.
         """

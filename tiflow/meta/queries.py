@@ -12,6 +12,7 @@ from tiflow.meta.records import ArchivedJob, JobRecord, JobRow
 from tiflow.meta.sql import TERMINAL, UNFINISHED, Reading, SqlConnection, chunks, marks, names
 from tiflow.spec.model import NOTIFICATION
 from tiflow.spec.names import bare
+from tiflow.views.argument_filter import wanted_forms
 from tiflow.views.job_filter import JobFilter
 
 LIMIT_MAX = 1_000
@@ -248,7 +249,10 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
         yield "+ended_at_ms > ?", [wanted.ended_after_ms]
     if wanted.ended_before_ms:
         yield "+ended_at_ms < ?", [wanted.ended_before_ms]
-    for part in wanted.arguments, wanted.version:
+    arguments = wanted_forms(wanted.arguments)
+    for forms in arguments.values():
+        yield "(instr(info, ?) > 0 OR instr(info, ?) > 0)", [form.encode() for form in forms]
+    for part in "" if arguments else wanted.arguments, wanted.version:
         if part:
             yield "instr(info, ?) > 0", [part.encode()]
 

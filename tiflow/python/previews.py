@@ -57,6 +57,8 @@ _is_harmless = re.compile(r"\w[\w./-]{0,30}|[\w ,.]{0,22}").fullmatch
 #: up to three words, and so neither a sentence, a path, nor an option that has its value
 _is_name = re.compile(r"[^/= ]{1,200}(?: [^/= ]{1,40}){0,2} ?").fullmatch
 _is_path = re.compile(r"[^\s/]*/\S+").fullmatch  #: or a URL
+#: without quotes, a path or a keyword with one of these characters could look like other arguments
+_needs_quotes = re.compile(r"""[,='"\\()[\]{}<>]""").search
 _LOGIN_OPTIONS = ("-u", "--user", "--proxy-user")  #: as in curl, they take USER:PASSWORD
 _is_secret_name = lru_cache(1_024)(is_secret_name)
 
@@ -93,7 +95,8 @@ def describe_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Descri
         described.append(("", text))
     if kwargs:
         for keyword, value in islice(kwargs.items(), ARGUMENTS_MAX + 1 - len(described)):
-            described.append((_printable(keyword, TEXT_CHARS_MAX), value_text(value, chars_max)))
+            name = repr(keyword) if _needs_quotes(keyword) else keyword
+            described.append((_printable(name, TEXT_CHARS_MAX), value_text(value, chars_max)))
     return described
 
 
@@ -225,7 +228,7 @@ class _Writer:
         kind = type(value)
         package = kind.__module__.partition(".")[0]
         if package in _SHOWN_AS_STRING or (package == "pandas" and kind.__name__ == "Timestamp"):
-            return self._masked(str(value))
+            return self._string(str(value)) if _needs_quotes(str(value)) else self._masked(str(value))
         if package in _HAVE_SHAPES and hasattr(kind, "shape"):
             if package == "numpy" and not value.shape and value.dtype.kind in "biufM":
                 return str(value)
@@ -381,6 +384,8 @@ class _WholeWriter:
         kind = type(value)
         if issubclass(kind, Summarized | Enum | SplitResult | ParseResult):
             return self.convert(self._preview(value))
+        if kind.__module__.partition(".")[0] == "pathlib":  # its preview may have quotes
+            return self.convert(str(value))
         # A custom `__repr__` may exist to hide a secret. Those of pydantic-ai only leave out defaults.
         if _has_own_repr(kind) and not kind.__module__.startswith("pydantic_ai."):
             return self.convert(self._preview(value))

@@ -18,7 +18,7 @@ from tiflow.master.translation import outcomes, payloads, published, steps
 from tiflow.master.translation.locations import running_call
 from tiflow.master.views import history, results, step_pages, tasks
 from tiflow.master.views.job_matcher import JobMatcher
-from tiflow.master.views.jobs import end_of_snooze, full_error, is_snoozed, job_info
+from tiflow.master.views.jobs import end_of_snooze, full_error, is_in_states, is_snoozed, job_info
 from tiflow.master.views.published import has_value, page_of, with_previews
 from tiflow.python import running
 from tiflow.python.encoding import call_item, plain_arguments
@@ -48,7 +48,7 @@ from tiflow.testing import eager_caller
 from tiflow.testing.eager_executor import EagerExecutor, EagerWork
 from tiflow.testing.eager_scheduler import Scheduler, plain_job, plain_task_spec, system_ms
 from tiflow.views.bulk import BulkSlice, ChangedJob, RefusedJob
-from tiflow.views.job_filter import JobFilter
+from tiflow.views.job_filter import STATES, JobFilter
 from tiflow.views.records import JobInfo, JobPage, JobUpdate
 
 NEEDS_CLUSTER = "is not available in eager mode; test it on a cluster, for example with the fixture tiflow_cluster"
@@ -362,11 +362,11 @@ class EagerMasters:
         matcher = JobMatcher(request.filter)
         found = []
         for uid in sorted(self._state.index.jobs.values(), reverse=True):
-            info = job_info(self._state, self._state.calls[uid])
-            if 0 < request.before_uid <= uid or info.state not in (request.filter.state or info.state):
+            job = self._state.calls[uid]
+            if 0 < request.before_uid <= uid or not is_in_states(self._state, job, request.filter.state or STATES):
                 continue
-            if matcher.matches(self._state, self._state.calls[uid]):
-                found.append(info)
+            if matcher.matches(self._state, job):
+                found.append(replace(job_info(self._state, job), is_snoozed=is_snoozed(self._state, job)))
         if len(found) <= request.limit:
             return JobPage(tuple(found))
         return JobPage(tuple(found[: request.limit]), found[request.limit - 1].uid)

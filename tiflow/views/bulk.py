@@ -5,7 +5,7 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 
 from tiflow.errors import InvalidArgument
-from tiflow.views.job_filter import State
+from tiflow.views.job_filter import State, actual_state
 
 BulkAction: TypeAlias = Literal["cancel", "pause", "resume", "retry", "run_now", "delete", "signal"]
 
@@ -62,7 +62,7 @@ def selected_states(action: BulkAction, named: tuple[State, ...], *, force: bool
     if force:
         possible += ("canceling",)
     for state in named:
-        if state not in possible:
+        if actual_state(state) not in possible:
             raise InvalidArgument(f"state = {state}: cannot {action} such jobs; use {', '.join(possible)}")
     if action == "retry" and not named:
         return ("failed",)  # somebody has canceled the other jobs on purpose

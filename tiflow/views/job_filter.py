@@ -17,9 +17,11 @@ from tiflow.spec.names import bare, project_in
 from tiflow.views.records import JobInfo
 
 State: TypeAlias = Literal[
-    "waiting", "running", "retrying", "pausing", "paused", "canceling", "canceled", "succeeded", "failed"
+    "waiting", "running", "snoozed", "retrying", "pausing", "paused", "canceling", "canceled", "succeeded", "failed"
 ]
-STATES: tuple[State, ...] = get_args(State)
+FILTER_STATES: tuple[State, ...] = get_args(State)
+#: the values of `JobInfo.state`. A snoozed job is "running"
+STATES: tuple[State, ...] = tuple(name for name in FILTER_STATES if name != "snoozed")
 
 _Text: TypeAlias = Annotated[str, Meta(max_length=4_096)]
 _Texts: TypeAlias = Annotated[tuple[_Text, ...], Meta(max_length=100)]
@@ -66,6 +68,12 @@ def _calls_function(job: Candidate, name: str) -> bool:
     return f".{job.function}".replace(":", ".").replace("/", ".").endswith(f".{name}")
 
 
+def _has_arguments(job: Candidate, text: str) -> bool:
+    from tiflow.views.argument_filter import has_arguments  # clients rarely need it
+
+    return bool(has_arguments(job.arguments(), text))
+
+
 def _error_contains(job: Candidate, text: str) -> bool:
     info, part = job.info(), text.lower()
     return part in info.error.lower() or (info.retrying is not None and part in info.retrying.error.lower())
@@ -79,9 +87,9 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
         tuple[State, ...],
         Meta(max_length=100),
         Rule(
-            lambda job, states: job.info().state in states,
+            lambda job, states: job.info().state in states or job.info().shown_state in states,
             "--state STATE,...",
-            "Only jobs in these states, such as running,failed.",
+            "Only jobs in these states, such as snoozed,failed.",
         ),
     ] = ()
     project: Annotated[
@@ -160,12 +168,8 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
     # The rules run in the order of the fields, so the expensive rules follow here.
     arguments: Annotated[
         _Text,
-        Meta(description="a part of the preview of the arguments; not for viewers"),
-        Rule(
-            lambda job, text: text in job.arguments(),
-            "--arguments TEXT",
-            "Only jobs whose input preview contains this text.",
-        ),
+        Meta(description="a whole argument as `NAME=VALUE`, or in lists any part of the preview; not for viewers"),
+        Rule(_has_arguments, "--arguments NAME=VALUE", "Only jobs whose preview shows exactly this argument."),
     ] = ""
     error: Annotated[
         _Text,
@@ -227,8 +231,13 @@ DEFAULTS = asdict(JobFilter())  #: () for a list of values, 0 for a time, and ""
 
 def parse_states(names: Iterable[str], key: str) -> tuple[State, ...]:
     """Parse the names of states, in any case. Raises InvalidArgument."""
-    known: dict[str, State] = {state: state for state in STATES}
+    known: dict[str, State] = {state: state for state in FILTER_STATES}
     try:
         return tuple(dict.fromkeys(known[name.lower()] for name in names))
     except KeyError as error:
-        raise InvalidArgument(f"{key} {error.args[0][:40]!r}: must be one of {', '.join(STATES)}") from None
+        raise InvalidArgument(f"{key} {error.args[0][:40]!r}: must be one of {', '.join(FILTER_STATES)}") from None
+
+
+def actual_state(name: str) -> str:
+    """Return the `JobInfo.state` of the jobs that a filter finds under this name."""
+    return "running" if name == "snoozed" else name

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import tiflow
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tests.system.dashboard.browser import Person
 from tiflow.errors import FailedPrecondition
 
@@ -103,3 +103,20 @@ def test_the_dashboard_shows_the_arguments_and_filters_by_them(person: Person, f
     command = shlex.split(person.main.locator(".heading .command").inner_text())
     assert "--ended-since" in command
     assert cluster.cli(*command[1:], "-q", check=True).stdout.split() == ["large"]
+
+
+def test_the_dashboard_cancels_snoozed_jobs_by_a_whole_argument(person: Person, cluster: Cluster):
+    @tiflow.task
+    def poll(customer):
+        raise tiflow.Snooze("1h")
+
+    with cluster.client():
+        jobs = [poll.options(id=f"poll-{number}").start(value) for number, value in enumerate((7, 71, "7…"))]
+        eventually(lambda: all(job.info().is_snoozed for job in jobs))
+        person.opens("jobs?arguments=customer%3D7", "1 job")
+        person.chooses("Snoozed", "link")
+        person.chooses("Cancel all…")
+        person.sees("All snoozed jobs*poll-0. Each has the argument customer=7. This skips 1 job")
+        person.main.get_by_role("dialog").get_by_role("button", name="Cancel job").click()
+        person.sees("poll-2: was skipped")
+        assert [job.info().shown_state for job in jobs] == ["canceled", "snoozed", "snoozed"]

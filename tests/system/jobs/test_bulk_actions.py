@@ -72,6 +72,24 @@ def test_archived_jobs_are_retried_once_and_deleted(cluster: Cluster):
     eventually(lambda: cluster.audit(method="DeleteJob", object="old-b", outcome="OK"))
 
 
+def test_an_action_by_argument_skips_and_reports_archived_jobs_with_cut_previews(cluster: Cluster):
+    client = cluster.client()
+    archived = leader_overview(client).archived
+    word = "long " * 60
+    for id, value in {"asia": "asia", "more": "asia-2", "cut": word}.items():
+        client.function("shop/load").options(id=f"by-{id}").start(value).wait()
+    eventually(lambda: leader_overview(client).archived >= archived + 3, 60)
+    command = ("job", "delete", "--all", "--search", "by-", "--arguments")
+
+    for flag in "--dry-run", "--yes":
+        cut, part = cluster.cli(*command, f"number={word}", flag), cluster.cli(*command, "asia", flag)
+        assert (cut.returncode, "by-cut: was skipped" in cut.stderr) == (5, True), cut.stderr
+        assert "write NAME=VALUE" in part.stderr
+    assert [job.id for job in client.jobs(arguments="number=asia")] == ["by-asia"]
+    assert cluster.cli(*command, "number=asia", "--yes", "-q", check=True).stdout == "by-asia\n"
+    assert [job.id for job in client.jobs(search="by-")] == ["by-cut", "by-more"]
+
+
 def test_workflows_are_checked_before_they_continue(cluster: Cluster, tmp_path: Path):
     client = cluster.client()
     jobs = [client.function("shop/order").start(number) for number in range(3)]

@@ -52,7 +52,9 @@ async def test_one_request_finds_old_jobs_by_their_error_or_time(tmp_path: Path,
             assert await found(submitted_after_ms=times_ms["f"] + PERIOD_MS) == {}
             assert await found(state=("failed",), ended_after_ms=times_ms["value"] - 1) == {"value": "ValueError"}
             assert await found(state=("failed",), ended_before_ms=times_ms["value"]) == {"key": errors["key"]}
-            assert await found(state=("failed",), arguments="name=val") == {"value": "ValueError"}
+            assert await found(state=("failed",), arguments="name=value") == {"value": "ValueError"}
+            assert await found(state=("failed",), arguments="=val") == {"value": "ValueError"}
+            assert await found(state=("failed",), arguments="name=val") == {}
             assert await found(state=("failed",), arguments="ValueError") == {}
             assert await found(state=("failed",), version="of-value") == {"value": "ValueError"}
             assert await found(state=("failed",), version="ValueError") == {}

@@ -29,6 +29,7 @@ RARE = (
     {"type": ("workflow", "command")},
     {"label": ("env=prod", "customer=7")},
     {"schedule": "nightly"},
+    {"function": "refund", "arguments": "region=\u00e4sia"},
     {"ended_after_ms": 9 * DAY_MS},
     {"submitted_after_ms": 9 * DAY_MS, "ended_before_ms": 11 * DAY_MS},
 )
@@ -39,7 +40,11 @@ def record(uid: int, state: str = "succeeded", *, is_rare: bool = False) -> JobR
     info = {"function": "shop/pay", "labels": {"env": "prod"}}
     if is_rare:
         id, project, type, at_ms = f"nightly-20260101T000000Z_{uid}", "books", "workflow", 10 * DAY_MS
-        info = {"function": "shop/refund", "labels": {"env": "prod", "customer": "7"}}
+        info = {
+            "function": "shop/refund",
+            "labels": {"env": "prod", "customer": "7"},
+            "arguments": "region='\u00e4sia'",
+        }
     counts = {"priority": 0, "total": 1, "succeeded": 1, "failed": 0, "canceled": 0}
     rest = {"submitted_at_ms": at_ms, "ended_at_ms": at_ms, "checksum": 1, "info": msgpack.encode(info)}
     return JobRecord(uid, JobRow(uid=uid, id=id, project=project, state=state, type=type, **counts, **rest))

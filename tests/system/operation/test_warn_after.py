@@ -35,7 +35,7 @@ def test_overdue_jobs_are_listed_by_the_next_leader_too(new_cluster, tmp_path: P
 
     eventually(lambda: overdue() == expected)
     eventually(lambda: job.info().is_snoozed)
-    assert "snoozed" in cluster.cli("job", "list").stdout
+    assert "snoozed" in cluster.cli("job", "list", "--state", "snoozed").stdout
     leader = cluster.wait_leader()
     cluster.kill(leader)
     cluster.wait_leader(other_than=leader)

@@ -49,7 +49,9 @@ def change_all(
         examples = client.jobs(limit=min(total, SHOWN_MAX), before_uid=found.jobs[-1].uid + 1, **wanted)
         have_ended = request.action in ("retry", "delete")
         extent = Extent(total, found.tasks, found.running, found.begun, have_ended)
-        confirm(action, list(filter(action.applies, examples)), extent)
+        if found.errors:
+            echo(f"skipping {plural(len(found.errors), 'job')} whose preview is too short for --arguments", err=True)
+        confirm(action, list(filter(action.applies, examples)), extent, filters["arguments"])
         request = replace(request, cutoff=found.cutoff)
 
     answers = []

@@ -26,6 +26,8 @@ from tiflow.errors import (
     Unauthenticated,
     Unavailable,
 )
+from tiflow.views.argument_filter import SKIPPED, check_is_whole, has_arguments, wanted_forms
+from tiflow.views.job_filter import actual_state
 from tiflow.views.records import JobInfo
 
 SHOWN_MAX = 20
@@ -77,6 +79,7 @@ class JobSelection(NamedTuple):
     uids: dict[str, int]  #: maps job ids to uids; 0 matches any job with that id
     is_list: bool  #: whether data is printed as a list
     is_ordered: bool = False  #: whether the jobs must be changed one after another
+    code: int = 0  #: the exit code for the jobs that were skipped
 
     def with_runs_in_order(self) -> "JobSelection":
         """Return a selection that changes the runs of each schedule in the order of their scheduled times."""
@@ -97,8 +100,8 @@ class JobSelection(NamedTuple):
             return change(connect().job(id, uid=self.uids[id]))
 
         if len(self.uids) > SHOWN_MAX and all(self.uids.values()) and not self.is_ordered:
-            return self._apply_concurrently(change, summary)
-        return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list)
+            return self._apply_concurrently(change, summary) or self.code
+        return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list) or self.code
 
     def _apply_concurrently(self, change: Callable[[Job[Any]], Any], summary: str) -> int:
         """Change many jobs, the oldest first, and print a count instead of a line for each.
@@ -179,20 +182,20 @@ def select(
         if dry_run and not action.has_dry_run:
             raise click.exceptions.Exit(selection.apply(partial(_check, action), partial(_prediction, action)))
         return selection
-    jobs = _find(action, filters)
+    jobs, code = _find(action, filters), _report_skipped(action, filters)
     if not jobs:
         note(f"no jobs to {action.verb}{scope(filters)}")
     if dry_run and not action.has_dry_run:
-        raise click.exceptions.Exit(_list_dry_run(action, jobs))
+        raise click.exceptions.Exit(_list_dry_run(action, jobs) or code)
     if jobs and not (yes or dry_run):
-        confirm(action, jobs[:SHOWN_MAX], Extent.of(jobs))
+        confirm(action, jobs[:SHOWN_MAX], Extent.of(jobs), filters["arguments"])
         # confirmation may have taken minutes, during which a failed job may have been retried and succeeded
         matching = {job.uid for job in _find(action, filters)}
         changed = [job.id for job in jobs if job.uid not in matching]
         if changed:
             echo(f"warning: skipping jobs that no longer match: {', '.join(changed)}", err=True)
         jobs = tuple(job for job in jobs if job.uid in matching)
-    return JobSelection({job.id: job.uid for job in jobs}, True)
+    return JobSelection({job.id: job.uid for job in jobs}, True, code=code)
 
 
 def check_usage(
@@ -252,8 +255,9 @@ def read_ids(arguments: Sequence[str]) -> list[str]:
 def wanted_jobs(action: Action, filters: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments of `Client.jobs` for the jobs that an action applies to."""
     wanted = list_arguments(filters)
+    check_is_whole(wanted["arguments"])
     for state in wanted["state"]:
-        if state not in action.states:
+        if actual_state(state) not in action.states:
             raise InvalidArgument(f"--state {state}: cannot {action.verb} such jobs; use {', '.join(action.states)}")
     wanted["state"] = wanted["state"] or action.default_states or action.states
     return wanted
@@ -272,6 +276,16 @@ def _find(action: Action, filters: dict[str, Any]) -> tuple[JobInfo, ...]:
     if action.covers_children:
         return tuple(job for job in selected if _run_of(job) not in newest)
     return selected
+
+
+def _report_skipped(action: Action, filters: dict[str, Any]) -> int:
+    """Print an error for each job whose preview is too short for --arguments. Return the exit code."""
+    text, code = filters["arguments"], 0
+    for job in _find(action, filters | {"arguments": None}) if text else ():
+        if has_arguments(job.arguments, text, is_expected=bool(filters["function"])) is None:
+            print_error(FailedPrecondition(f"{job.id}: {SKIPPED}"))
+            code = FailedPrecondition.exit_code
+    return code
 
 
 def _run_of(job: JobInfo) -> str:
@@ -298,12 +312,14 @@ def check_projects(filters: dict[str, Any]) -> None:
         raise NotFound(f"--project {unknown[0]}: not found; the projects are {', '.join(known)}")
 
 
-def confirm(action: Action, examples: Sequence[JobInfo], extent: Extent) -> None:
+def confirm(action: Action, examples: Sequence[JobInfo], extent: Extent, arguments: str | None) -> None:
     """Show some of the jobs, and end the command unless the user agrees to change all of them."""
     with redirect_stdout(sys.stderr):  # stdout may be a file
         print_jobs(examples, with_project=True)
     if extent.jobs > len(examples):
         echo(f"… and {extent.jobs - len(examples):,} more; --dry-run lists all", err=True)
+    for forms in wanted_forms(arguments or "").values():  # the table may be too narrow to show the argument
+        echo(f"each job has the argument {' or '.join(forms)}", err=True)
     running = extent.running
     hint, answers = "[y/N]", ("y", "yes")
     if running > TYPED_ABOVE:

@@ -13,14 +13,14 @@ from tiflow.errors import Unavailable
 from tiflow.master.archive.archive import Archive, Mirror
 from tiflow.master.context import Context
 from tiflow.master.views.job_matcher import JobMatcher
-from tiflow.master.views.jobs import archived_info, job_info, job_state, listed_info
+from tiflow.master.views.jobs import archived_info, is_in_states, job_info, listed_info
 from tiflow.master.views.problems import RETRYING_STATES
 from tiflow.master.views.tasks import LIST_MAX
 from tiflow.meta.queries import UID_MAX, MirrorReader, newest_first
 from tiflow.meta.records import JobRow
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.spec.model import NOTIFICATION
-from tiflow.views.job_filter import STATES, JobFilter
+from tiflow.views.job_filter import STATES, JobFilter, actual_state
 from tiflow.views.records import ENDED, JobInfo, JobPage
 
 LISTED_ENTRIES_MAX = 10_000  #: maximum number of jobs and labels in a page: about 1 MB
@@ -75,7 +75,7 @@ class _JobSearch:
         if wanted.error:
             self._states.discard("succeeded")  # the other states have far fewer jobs to search
         if wanted.signature:
-            self._states &= {"failed", *RETRYING_STATES}
+            self._states &= {"failed", "snoozed", *RETRYING_STATES}
         if wanted.ended_after_ms or wanted.ended_before_ms:
             self._states.intersection_update(ENDED)
         self.ended_states = tuple(name for name in STATES if name in ENDED and name in self._states)
@@ -125,15 +125,15 @@ class _JobSearch:
 
     def _uids(self, before_uid: int) -> Iterator[int]:
         """Yield the uids of the jobs in the state that may match, highest first."""
-        most = min(self._limit, UIDS_PER_READ)
-        while uids := self._context.job_index.newest(self._wanted, self._states, before_uid, most):
+        most, states = min(self._limit, UIDS_PER_READ), set(map(actual_state, self._states))
+        while uids := self._context.job_index.newest(self._wanted, states, before_uid, most):
             yield from uids
             before_uid, most = uids[-1], UIDS_PER_READ
 
     def _current(self, uid: int) -> JobInfo | None:
         state = self._context.state
         job = state.calls.get(uid)
-        if job is None or job_state(state, job) not in self._states or not self._matcher.matches(state, job):
+        if job is None or not is_in_states(state, job, self._states) or not self._matcher.matches(state, job):
             return None
         return listed_info(state, job, job_info(state, job))
 

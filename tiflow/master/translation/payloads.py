@@ -215,7 +215,7 @@ def preview_of(state: State, job: Call) -> str:
         text = ", ".join(filter(None, (text, _scheduled_arguments(state, job))))
     if not text or not task_spec_of(state, job).show_values:
         return ""
-    return text[:TEXT_CHARS_MAX]
+    return text if len(text) <= TEXT_CHARS_MAX else f"{text[: TEXT_CHARS_MAX - 1]}…"
 
 
 def _scheduled_arguments(state: State, job: Call) -> str:

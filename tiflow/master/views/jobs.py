@@ -1,5 +1,7 @@
 """The state and the progress of a job, as clients see them."""
 
+from collections.abc import Container
+
 from msgspec import DecodeError, msgpack
 from msgspec.structs import asdict, astuple, replace
 
@@ -431,6 +433,11 @@ def _retry_info(state: State, job: Call, call: Call | None) -> RetryInfo | None:
 def is_snoozed(state: State, job: Call) -> bool:
     """Whether a call of a job waits for the end of a snooze, and no other call of the job runs."""
     return end_of_snooze(state, job) is not None and _is_idle(state, job) and job_state(state, job) == "running"
+
+
+def is_in_states(state: State, job: Call, names: Container[str]) -> bool:
+    """Whether a job is in one of the states that a filter names."""
+    return job_state(state, job) in names or ("snoozed" in names and is_snoozed(state, job))
 
 
 def end_of_snooze(state: State, job: Call) -> Millis | None:

@@ -35,7 +35,7 @@ from tiflow.spec.job_file import JobFile, parse_job, with_dashes
 from tiflow.spec.model import JobSpec
 from tiflow.spec.names import id_prefix, name_of_job
 from tiflow.spec.validate import check_job
-from tiflow.views.job_filter import STATES, JobFilter, parse_states
+from tiflow.views.job_filter import FILTER_STATES, JobFilter, parse_states
 from tiflow.views.records import JobEvent, JobInfo, JobPage, ScheduleInfo, TaskInfo
 from tiflow.web.engine import EngineJob, JobResponse, job_view, our_filter, our_states, spec_of
 from tiflow.web.route import PAGE_SIZE_MAX, Empty, Paging, Parameters, RouteRequest, convert
@@ -48,7 +48,7 @@ PAGE_BYTES_MAX = 4 << 20  #: a list with `include_config` ends its page after th
 IncludeConfig = Annotated[bool, Meta(description="add the spec, with secrets masked")]
 
 
-_States = Annotated[tuple[str, ...], Meta(max_length=100, description=", ".join(STATES))]
+_States = Annotated[tuple[str, ...], Meta(max_length=100, description=", ".join(FILTER_STATES))]
 _PAGE_FIELDS = [(field.name, field.type, field.default) for field in fields(JobFilter) if field.name != "state"]
 _PAGE_FIELDS.insert(0, ("state", _States, ()))  # the clients of the TiDB tiflow engine use other words
 JobList = defstruct(
@@ -119,7 +119,7 @@ async def list_jobs(call: RouteRequest) -> Jobs:
     wanted = JobFilter(**{name: getattr(call.query, name) for name in JobFilter.__struct_fields__})
     wanted = replace(wanted, state=parse_states(our_states(wanted.state), "state"))
     page = await find_jobs(call, wanted, call.position(Count, 0), call.query.size)
-    is_counted = wanted.has_only_states and not call.by.principal.projects
+    is_counted = wanted.has_only_states and "snoozed" not in wanted.state and not call.by.principal.projects
     total = sum(page.counts.get(state, 0) for state in set(wanted.state or page.counts)) if is_counted else None
     if call.query.include_config:
         page = await _with_specs(call, page)

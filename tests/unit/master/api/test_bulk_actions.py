@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tests.unit.master.api.support import Master
 from tiflow.errors import InvalidArgument, NotLeader, PermissionDenied
 from tiflow.master.api.bulk import search, service
+from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.jobs import JobService
 from tiflow.rpc.api.bulk import BulkSignal
 from tiflow.rpc.api.jobs import ListJobs
@@ -202,3 +203,38 @@ async def test_jobs_are_selected_by_their_end_and_by_their_visible_arguments(mas
     viewer = Caller(Principal(USER, "bob", "viewer"))
     with pytest.raises(PermissionDenied, match="arguments"):
         await JobService(master.context).list_jobs(ListJobs(filter=JobFilter(arguments="7")), viewer)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("action", ["cancel", "pause", "retry", "delete"])
+async def test_an_action_needs_a_whole_argument_and_reports_cut_ones(master: Master, action: str, dry_run: bool):
+    start = master.fail if action in ("retry", "delete") else master.start
+    previews = {"seven": "x=7", "more": "x=71", "old": "old_x=7", "cut-20260101T000000Z": "x=7…", "none": ""}
+    uids = {id: start(id=id, preview=preview) for id, preview in previews.items()}
+    master.now_ms += 10
+    others = {uid: master[uid] for id, uid in uids.items() if id != "seven"}
+
+    async def finish(**fields: Any) -> set[str]:
+        request = await master.begin(action, JobFilter(**fields), dry_run=dry_run)
+        return set((await master.finish(request)).split())
+
+    assert await finish(arguments="x=7") == {"seven", "cut-20260101T000000Z!"}
+    assert await finish(arguments="x=8", function="f") == {"none!"}
+    assert others == {uid: master[uid] for uid in others}
+    with pytest.raises(InvalidArgument, match="write NAME=VALUE"):
+        await finish(arguments="7")
+
+
+async def test_snoozed_jobs_are_listed_and_changed_without_other_running_jobs(master: Master):
+    master.report(master.start(id="snoozed"), Code.SNOOZED, retry_after_ms=60_000)
+    master.start(id="busy")
+    master.now_ms += 10
+
+    async def listed(state: Any) -> list[str]:
+        page = await list_jobs(master.context, ListJobs(filter=JobFilter(state=(state,))))
+        return [job.id for job in page.jobs]
+
+    assert (await listed("snoozed"), await listed("running")) == (["snoozed"], ["busy", "snoozed"])
+    assert await master.finish(await master.begin("cancel", JobFilter(state=("snoozed",)))) == "snoozed"
+    with pytest.raises(InvalidArgument, match="cannot retry such jobs"):
+        await master.begin("retry", JobFilter(state=("snoozed",)))

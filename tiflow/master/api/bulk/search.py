@@ -47,6 +47,7 @@ class Match(NamedTuple):
     running: int = 0
     begun: int = 0
     is_expired: bool = False
+    is_skipped: bool = False  #: whether the job is only reported; see `Selection.judge`
 
 
 class Found(NamedTuple):
@@ -100,7 +101,7 @@ class Search:
         if len(uids) == JOBS_MAX:
             last_uid = min(last_uid, uids[-1])
         # Jobs move from the state to the archive, and from there to the mirror, so this order misses none.
-        by_uid = {job.uid: job for job in await self._in_state(uids, selection.includes)}
+        by_uid = {job.uid: job for job in await self._in_state(uids, selection.judge)}
         if archive is not None:
             try:
                 last_uid = await self._add_archived(by_uid, archive, after_uid, last_uid)
@@ -114,26 +115,26 @@ class Search:
             last_uid = jobs[-1].uid
 
         if self._request.action == "retry" and not self._request.dry_run:
-            others = [job for job in jobs if job.is_expired or not schedule_of(job.id)]
+            others = [job for job in jobs if job.is_expired or job.is_skipped or not schedule_of(job.id)]
             if len(others) < len(jobs):
                 name, jobs = BEFORE_RUNS, others
         if last_uid < selection.cutoff - 1:
             return Found(name, jobs, f"{name}:{last_uid}")
         return Found(name, jobs, f"{RUNS}:" if name == BEFORE_RUNS else "")
 
-    async def _in_state(self, uids: Sequence[int], includes: Callable[[State, Call], bool]) -> list[Match]:
+    async def _in_state(self, uids: Sequence[int], judge: Callable[[State, Call], bool | None]) -> list[Match]:
         jobs = []
         async with aclosing(in_slices(uids)) as sliced:
             async for uid in sliced:
                 state = self._context.state
                 job = state.calls.get(uid)
-                if job is not None and uid < self._selection.cutoff and includes(state, job):
-                    jobs.append(self._match(state, job))
+                if job is not None and uid < self._selection.cutoff and (verdict := judge(state, job)) is not False:
+                    jobs.append(self._match(state, job, verdict))
         return jobs
 
-    def _match(self, state: State, job: Call) -> Match:
-        if not self._request.dry_run:
-            return Match(job.request.id, job.uid)
+    def _match(self, state: State, job: Call, verdict: bool | None) -> Match:
+        if verdict is None or not self._request.dry_run:
+            return Match(job.request.id, job.uid, is_skipped=verdict is None)
         tasks = task_counts(state, job)
         has_begun = job.kind is Kind.WORKFLOW and job.started_at_ms > 0 and job_state(state, job) == "waiting"
         return Match(job.request.id, job.uid, tasks.total, tasks.running, has_begun)
@@ -143,7 +144,7 @@ class Search:
         states = tuple(name for name in STATES if name in ENDED and name in self._selection.states)
         if not states:
             return last_uid
-        wanted = replace(self._wanted, state=states)
+        wanted = replace(self._wanted, state=states, arguments="")  # SQL would hide the jobs to report
         query = partial(MirrorReader.search, like=wanted, limit=QUERY_ROWS_MAX, searched_max=SEARCHED_MAX)
         if archive.has_jobs:
             rows, rest, _ = await archive.read(partial(query, uids=range(after_uid + 1, last_uid + 1)))
@@ -165,10 +166,12 @@ class Search:
                 returned = state.calls.get(row.uid)
                 if returned is None:
                     info = archived_info(row)
-                    if self._selection.includes_archived(info):
+                    if verdict := self._selection.judge_archived(info):
                         jobs[row.uid] = Match(info.id, row.uid, info.total, is_expired=are_expired)
-                elif self._selection.includes(state, returned):
-                    jobs[row.uid] = self._match(state, returned)
+                    elif verdict is None:
+                        jobs[row.uid] = Match(info.id, row.uid, is_skipped=True)
+                elif (verdict := self._selection.judge(state, returned)) is not False:
+                    jobs[row.uid] = self._match(state, returned, verdict)
 
     async def _runs(self, after_id: str) -> Found:
         """Return the next scheduled runs to retry, in order. No index has that order, so this reads all ids."""

@@ -2,9 +2,12 @@
 
 from typing import Final
 
+from msgspec.structs import replace
+
+from tiflow.master.translation.payloads import preview_of
 from tiflow.master.views.celery_queues import app_of, stage_of
 from tiflow.master.views.job_matcher import JobMatcher
-from tiflow.master.views.jobs import job_state
+from tiflow.master.views.jobs import is_snoozed, job_state
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.sched.actions.delays import can_run_now
 from tiflow.sched.actions.workflows.signals import accepts_signals
@@ -12,7 +15,9 @@ from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.idempotency_keys import first_fence
 from tiflow.spec.model import Millis
+from tiflow.views.argument_filter import check_is_whole, has_arguments
 from tiflow.views.bulk import selected_states
+from tiflow.views.job_filter import actual_state
 from tiflow.views.records import JobInfo
 
 _ACTIVE: Final = ("running", "retrying")
@@ -29,21 +34,32 @@ class Selection:
     """
 
     def __init__(self, request: ChangeJobs) -> None:
+        check_is_whole(request.filter.arguments)
         self.filter = request.filter
         self.cutoff = request.cutoff
         self._action = request.action
         self._queued_for = request.queued_for
-        self._matcher = JobMatcher(request.filter)
+        self._matcher = JobMatcher(replace(request.filter, arguments=""))
         self._named = selected_states(request.action, request.filter.state, force=request.force)
-        self.states = set(self._named)
+        self.states = set(map(actual_state, self._named))
         if not self.states.isdisjoint(("waiting", *_ACTIVE)):
             self.states.update(_ACTIVE)
 
     def includes(self, state: State, job: Call) -> bool:
-        return self._matcher.matches(state, job) and self.has_state(state, job)
+        return bool(self.judge(state, job))
 
-    def includes_archived(self, job: JobInfo) -> bool:
-        return self._matcher.matches_info(job) and not self._is_late(job.ended_at_ms or 0)
+    def judge(self, state: State, job: Call) -> bool | None:
+        """Whether a job is selected; None if that depends on an argument that its preview does not show."""
+        if not (self._matcher.matches(state, job) and self.has_state(state, job)):
+            return False
+        return not self.filter.arguments or self._has_arguments(preview_of(state, job))
+
+    def judge_archived(self, job: JobInfo) -> bool | None:
+        is_candidate = self._matcher.matches_info(job) and not self._is_late(job.ended_at_ms or 0)
+        return is_candidate and self._has_arguments(job.arguments)
+
+    def _has_arguments(self, preview: str) -> bool | None:
+        return has_arguments(preview, self.filter.arguments, is_expected=bool(self.filter.function))
 
     def has_state(self, state: State, job: Call) -> bool:
         """Whether a job's state still qualifies it for the bulk action. It may have changed since the search."""
@@ -53,6 +69,8 @@ class Selection:
             return False
         if self._queued_for and (app_of(job) != self._queued_for or stage_of(job) != "queued"):
             return False
+        if "snoozed" in self._named and is_snoozed(state, job) and not self._is_late(job.started_at_ms):
+            return True
         return self._state_at_cutoff(state, job) in self._named and not self._is_late(job.ended_at_ms)
 
     def _state_at_cutoff(self, state: State, job: Call) -> str:

@@ -28,6 +28,7 @@ from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
 from tiflow.spec import names
 from tiflow.spec.steps import signal_token
+from tiflow.views.argument_filter import SKIPPED
 from tiflow.views.bulk import BulkSlice, ChangedJob, RefusedJob
 from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import JobInfo
@@ -76,12 +77,17 @@ class BulkService:
             return await _Slice(self, request, selection, caller).change(found, cursor)
         return BulkSlice(
             request.cutoff,
-            tuple(ChangedJob(job.id, job.uid) for job in found.jobs),
+            tuple(ChangedJob(job.id, job.uid) for job in found.jobs if not job.is_skipped),
+            tuple(_skipped(job) for job in found.jobs if job.is_skipped),
             tasks=sum(job.tasks for job in found.jobs),
             running=sum(job.running for job in found.jobs),
             begun=sum(job.begun for job in found.jobs),
             cursor=found.next_cursor,
         )
+
+
+def _skipped(job: Match) -> RefusedJob:
+    return RefusedJob(job.id, FailedPrecondition.code, SKIPPED)
 
 
 def _check_options(request: ChangeJobs) -> None:
@@ -160,7 +166,9 @@ class _Slice:
                     checks = tuple(check.uid for check in outcomes if isinstance(check, JobInfo))
                     await self._service.jobs.wait_jobs(WaitJobs(checks[-1:], wait_ms=CHECKS_WAIT_MS), self._caller)
                     return self._reply(cursor, outcome.id)
-                if isinstance(outcome, Rejected):
+                if job.is_skipped:
+                    self._errors.append(_skipped(job))
+                elif isinstance(outcome, Rejected):
                     self._errors.append(RefusedJob(job.id, outcome.code, str(outcome)))
                 elif isinstance(outcome, TiflowError) and self._changed:
                     return self._reply(cursor)  # if the outage lasts, the next request reports it
@@ -197,6 +205,8 @@ class _Slice:
         self._context.audit.record(caller.principal, caller.peer, method, outcome, job.id, names.project_in(job.id))
 
     def _change_job(self, job: Match) -> Awaitable[bool | JobInfo]:
+        if job.is_skipped:
+            return asyncio.sleep(0, False)
         if self._request.action == "retry":
             return self._retry(job)
         if self._request.action == "delete":

@@ -4,7 +4,7 @@ import { get, isFinal, pathOf, reload, send, sendOnly } from "../api.js";
 import { Action, TYPED_FROM, confirm, inform } from "../confirm.js";
 import { capital, now, number, plural, sum } from "../format.js";
 import { href, route, setQuery } from "../route.js";
-import { Meter, dialog, isWorkflow, toast } from "../ui.js";
+import { Meter, dialog, isWorkflow, shownState, toast } from "../ui.js";
 
 const NAMES_MAX = 10;
 const EXAMPLES = 3; // the names that stand for a longer list
@@ -56,7 +56,7 @@ const actionOf = (order) => order.action ?? order.verb.toLowerCase();
 /** For example "Cancel all" or "Run 3 jobs now". */
 const phrase = ({ verb, when = "" }, object = "") => `${verb} ${object}`.trim() + when;
 const isAffected = (order, job, states = order.states) =>
-  states.includes(job.state) && (order.applies?.(job) ?? true);
+  (states.includes(job.state) || states.includes(shownState(job))) && (order.applies?.(job) ?? true);
 
 /** Read jobs again, because a dialog may have been open for hours. Return those that still fit its question. */
 async function unchanged(jobs, states) {
@@ -204,6 +204,7 @@ async function askForMatching(order, filter) {
   const found = await sendSlices("?dry_run=true", body, counted).catch((error) => error);
   if (dialog.value !== counting) return;
   if (found instanceof Error) return inform(title, html`<p class="error">${capital(found.message)}</p>`);
+  if (!found.jobs.length && found.errors.length) return showRefusals(order, 0, found.errors);
   if (!found.jobs.length) return inform(title, html`<p class="error">No jobs match any longer</p>`);
 
   const [progress, total, countedAtMs] = [noSlices(found.cutoff), found.jobs.length, Date.now()];
@@ -218,10 +219,12 @@ async function askForMatching(order, filter) {
     showRefusals(order, jobs.length, errors);
     if (cursor) return `Stopped. ${summary(order, found.jobs, jobs.length, 0)}`;
     setQuery(noSelection(route.value.query));
-    return summary(order, found.jobs, jobs.length, total - jobs.length - errors.length);
+    return summary(order, found.jobs, jobs.length, total + found.errors.length - jobs.length - errors.length);
   };
   const names = listNames(found.jobs.map((job) => job.id));
-  const details = `All ${filter.state.join(", ")} jobs that match the filters, on all pages: ${names}.`;
+  let details = `All ${filter.state.join(", ")} jobs that match the filters, on all pages: ${names}.`;
+  if (filter.arguments) details += ` Each has the argument ${filter.arguments}.`;
+  if (found.errors.length) details += ` This skips ${plural(found.errors.length, "job")} whose preview is too short.`;
   ask(order, found, details, run, () => html`<${Changing} progress=${progress} total=${total} />`);
 }
 
@@ -234,7 +237,7 @@ export const OrdersForAll = ({ filter, jobs }) =>
   [RUN_NOW, RETRY, CANCEL, DELETE].map((one) => {
     if (one === DELETE && !filter.state) return null; // two clicks must not erase the whole history
     const usual = one.usual ?? one.states;
-    const state = filter.state?.filter((name) => one.states.includes(name)) ?? usual;
+    const state = filter.state?.filter((name) => one.states.includes(name === "snoozed" ? "running" : name)) ?? usual;
     const onClick = () => askForMatching(one, { ...filter, state });
     const applies = jobs.some((job) => isAffected(one, job, state));
     return applies && html`<${Action} needs=${roleFor(one)} text=${phrase(one, "all")} onClick=${onClick} />`;

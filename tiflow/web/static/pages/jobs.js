@@ -14,6 +14,7 @@ const SEARCH_MS = 400; // after this time, a search sends no further request
 const STATES = new Map(
   Object.entries({
     running: ["running", "pausing", "canceling"],
+    snoozed: ["snoozed"],
     retrying: ["retrying"],
     waiting: ["waiting"],
     paused: ["paused"],
@@ -109,7 +110,7 @@ function Filters({ query, filter, list }) {
   const count = (states) => (hasCounts ? sum(states, (state) => list.counts[state]) : null);
   const chips = [
     ["", "All", count([...STATES.values()].flat())],
-    ...[...STATES].map(([key, states]) => [key, capital(key), count(states)]),
+    ...[...STATES].map(([key, states]) => [key, capital(key), key === "snoozed" ? null : count(states)]),
   ];
   const types = new Set(["command", "python", "calls", "notification", ...(list?.jobs ?? []).map((job) => job.type)]);
   return html`<div class="toolbar">
@@ -119,7 +120,7 @@ function Filters({ query, filter, list }) {
     <div class="toolbar">
       <${Field} name="q" label="Filter by id" />
       <${Field} name="function" label="Function" />
-      ${hasRole("caller") && html`<${Field} name="arguments" label="Arguments" />`}
+      ${hasRole("caller") && html`<${Field} name="arguments" label="Arguments: name=value" />`}
       <${Field} name="error" label="Error" />
       <${Field} name="label" label="Label, as key=value" pattern=".+=.*" />
       ${
