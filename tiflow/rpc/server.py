@@ -164,11 +164,17 @@ class GuardedServer(grpc.GenericRpcHandler):  # type: ignore[misc]
 
     def __init__(self, server: Any, admit: Callable[[str, Any], AbstractAsyncContextManager[Any]]) -> None:
         self._admit = admit
+        self._server = server
         self._services: list[Any] = []
         server.add_generic_rpc_handlers((self,))
 
     def add_generic_rpc_handlers(self, services: Iterable[Any]) -> None:
         self._services += services
+
+    def add_with_own_queue(self, service: str, name: str, handler: Any) -> None:
+        """Serve a method whose calls do not wait behind the calls of other methods to be accepted."""
+        guarded = self._guarded(f"{service.rpartition('.')[2]}/{name}", handler)
+        self._server.add_registered_method_handlers(service, {name: guarded})
 
     def service(self, call: Any) -> Any:
         """Return the handler of a call, or None if its method belongs to no guarded service. gRPC calls this."""

@@ -3,9 +3,9 @@
 import asyncio
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from threading import Semaphore
 from typing import Any
 from unittest import mock
@@ -16,7 +16,8 @@ import pytest
 from tests.support.cluster import eventually
 from tiflow.client.cluster.start_streams import PERMITS, StartStreams
 from tiflow.errors import PermissionDenied, Unavailable
-from tiflow.master.server.grpc_server import ClientServer, ServerCounts
+from tiflow.exec.net.stream import PATH as SESSION
+from tiflow.master.server.grpc_server import ClientServer, ServerCounts, SessionServer
 from tiflow.rpc.api import codec
 from tiflow.rpc.api.request import Request
 from tiflow.rpc.api.starts import StartAnswer, StartCall, StartJobs, StartNews
@@ -24,7 +25,7 @@ from tiflow.rpc.api.status import GetStatus
 from tiflow.rpc.channel import Channel
 from tiflow.rpc.duplex import Duplex
 from tiflow.rpc.request_timeouts import Patience
-from tiflow.rpc.server import SpareStreams, Uploads
+from tiflow.rpc.server import GuardedServer, SpareStreams, Uploads
 
 
 class Crowd:
@@ -149,33 +150,41 @@ def test_a_crowd_with_one_token_borrows_the_spare_streams_but_not_those_of_other
     assert spare.count == 0
 
 
-def _deliver(channel: Channel, kind: type[Request[Any]]) -> Duplex:
+def _deliver(channel: Channel, path: str) -> Duplex:
     """Open a call, and return when gRPC has received it. This needs no event loop on the server."""
-    stream = channel.duplex(codec.path(kind), 60, ())
+    stream = channel.duplex(path, 60, ())
     stream.ping()
     while not stream.answered_pings:
         stream.receive(0.001)
     return stream
 
 
-async def test_a_master_accepts_other_calls_before_a_backlog_of_starts():
+@pytest.mark.parametrize(
+    ("crowd", "other"), [(StartJobs, codec.path(GetStatus)), (StartJobs, SESSION), (GetStatus, SESSION)]
+)
+async def test_a_master_accepts_other_calls_before_a_backlog(crowd: type[Request[Any]], other: str):
     accepted: list[str] = []
 
     async def refuse(method: str, context: Any) -> None:
         accepted.append(method)
         raise PermissionDenied("only the order matters")
 
+    @asynccontextmanager
+    async def admit(method: str, context: Any) -> AsyncIterator[None]:
+        yield await refuse(method, context)
+
     server = grpc.aio.server()
     ClientServer(mock.Mock(), mock.Mock(), mock.Mock(caller=refuse), ServerCounts()).add_to(server)
+    SessionServer(mock.Mock(), mock.Mock(), mock.Mock(), ServerCounts()).add_to(GuardedServer(server, admit))
     channel = Channel(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}", None)
     await server.start()
 
     # The event loop is blocked meanwhile, like that of a busy leader.
-    streams = [_deliver(channel, kind) for kind in [*[StartJobs] * 40, GetStatus]]
+    streams = [_deliver(channel, path) for path in [*[codec.path(crowd)] * 40, other]]
     async with asyncio.timeout(60):
         while len(accepted) < len(streams):  # noqa: ASYNC110
             await asyncio.sleep(0.001)
     channel.close()
     await server.stop(None)
 
-    assert accepted.index("GetStatus") < 20
+    assert accepted[:20] != [crowd.__name__] * 20

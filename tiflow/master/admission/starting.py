@@ -26,7 +26,7 @@ from tiflow.sched.state.calls import Call, CallRequest
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.state import State
-from tiflow.security.principal import CALLER, Principal
+from tiflow.security.principal import Principal
 from tiflow.spec import names, validate
 from tiflow.spec.deployed.apps import DESCRIBE_APP
 from tiflow.spec.idempotency_keys import derive_key, id_is_taken, id_was_canceled
@@ -68,7 +68,7 @@ def tied_to_sender(state: State, principal: Principal, token: Token) -> Token:
     """Give the role `caller` receipts of its own. The token of an `Idempotency-Key` can be guessed, so a caller could
     otherwise leave a receipt that answers or blocks another request. Web servers and sweeps deliver the same rows,
     so all senders share the receipts of outboxes, which no other token reaches."""
-    if not (token.is_of_outbox or principal.role == CALLER) or not state.is_upgraded:
+    if not state.is_upgraded:
         return token
     receipt = state.receipts.get(token.client)
     if receipt is not None and receipt.number == token.number:  # a repeat finds what earlier masters have stored

@@ -34,7 +34,7 @@ from tiflow.sched.actions.lookup import started_by
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
-from tiflow.security.principal import TASK, Caller, Principal
+from tiflow.security.principal import CALLER, TASK, Caller, Principal
 from tiflow.spec import names
 from tiflow.spec.idempotency_keys import key_was_reused
 from tiflow.spec.model import JobSpec
@@ -104,7 +104,8 @@ class _BatchStarter:
         request = await authorized(context, caller.principal, start.request)
         job_id = request.spec.id if type(request) is SubmitJob else request.new_id
         token = starting.token_of(request.token, log_time_of(request.token_at_ms, context.proposer.clock()), job_id)
-        token = starting.tied_to_sender(context.state, caller.principal, token)
+        if token.is_of_outbox or caller.principal.role == CALLER:
+            token = starting.tied_to_sender(context.state, caller.principal, token)
         while True:
             try:
                 if type(request) is SubmitJob:

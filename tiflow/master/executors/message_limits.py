@@ -41,8 +41,7 @@ def session_handler(serve: Callable[[AsyncIterator[pb.ExecutorMessage], Any], Aw
             await status.abort(context, error)
         await serve(_messages(first, stream), context)
 
-    method = grpc.stream_stream_rpc_method_handler(session, response_serializer=pb.LeaderMessage.SerializeToString)
-    return grpc.method_handlers_generic_handler("tiflow.internal.Sessions", {"Session": method})
+    return grpc.stream_stream_rpc_method_handler(session, response_serializer=pb.LeaderMessage.SerializeToString)
 
 
 async def _messages(first: pb.ExecutorMessage, stream: AsyncIterator[bytes]) -> AsyncIterator[pb.ExecutorMessage]:

@@ -15,6 +15,7 @@ from tiflow.errors import FailedPrecondition, NotLeader, Rejected, TiflowError
 from tiflow.master.api.authorization import check_hello
 from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.context import Context
+from tiflow.master.executors.message_limits import session_handler
 from tiflow.master.executors.registration import LeaseNotEnded
 from tiflow.master.server.duplex import DuplexServer
 from tiflow.master.server.requests import RequestRouter
@@ -27,7 +28,7 @@ from tiflow.rpc.api.codec import METHOD_SUFFIX, SERVICE, path
 from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.api.request import Request
 from tiflow.rpc.api.starts import StartJobs
-from tiflow.rpc.server import read_request
+from tiflow.rpc.server import GuardedServer, read_request
 from tiflow.security.principal import MASTER, UNVERIFIED, Caller
 
 OPENED_AT_ONCE = 3  #: sessions per iteration of the event loop
@@ -140,6 +141,10 @@ class SessionServer(rpc.SessionsServicer):  # type: ignore[misc]
         self._relay = relay
         self._throttle = LoopThrottle(OPENED_AT_ONCE)
         self._gate = gate
+
+    def add_to(self, server: GuardedServer) -> None:
+        """Behind a crowd of clients, an executor that reconnects would lose its lease. See `ClientServer.add_to`."""
+        server.add_with_own_queue("tiflow.internal.Sessions", "Session", session_handler(self.Session))
 
     async def Session(self, messages: AsyncIterator[pb.ExecutorMessage], context: Any) -> None:
         first = await anext(messages, None)

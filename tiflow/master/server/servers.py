@@ -16,7 +16,6 @@ from tiflow.master.auth.gate import GrpcGate
 from tiflow.master.auth.sso.routes import SingleSignOn
 from tiflow.master.auth.web_gate import WebGate
 from tiflow.master.context import Context
-from tiflow.master.executors.message_limits import session_handler
 from tiflow.master.server.grpc_server import SERVER_OPTIONS, ClientServer, SessionServer
 from tiflow.master.server.metrics import MasterMonitoring
 from tiflow.master.server.public import PublicServer
@@ -63,8 +62,7 @@ class Servers:
         guarded = GuardedServer(server, gate.admit)
         context.raft.add_to_server(guarded)
         relay = SessionRelay(self._config.name, context.raft, context.channels)
-        sessions = SessionServer(context, relay, gate, counts)
-        guarded.add_generic_rpc_handlers((session_handler(sessions.Session),))
+        SessionServer(context, relay, gate, counts).add_to(guarded)
         return server
 
     @contextlib.asynccontextmanager

@@ -210,7 +210,7 @@ class State:
     @property
     def is_upgraded(self) -> bool:
         """Whether the upgrade is final, so that all masters and executors know the fields that are marked `Since`."""
-        return self.cluster_row.format >= FORMAT
+        return self.cluster.get(0, NEW_CLUSTER).format >= FORMAT
 
     @property
     def access(self) -> Access:
