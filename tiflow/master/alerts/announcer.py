@@ -20,7 +20,6 @@ from tiflow.master.context import Context
 from tiflow.master.views.problems import acknowledged_revision
 from tiflow.sched.actions.admin.destinations import record_told
 from tiflow.sched.state.access import Destination, Told
-from tiflow.sched.state.cluster import FORMAT
 from tiflow.views.health import leader_of
 from tiflow.views.overview import ClusterOverview
 
@@ -122,7 +121,7 @@ class Announcer:
 
     def _incident(self, destination: Destination, due: Sequence[Finding]) -> str:
         """Return `Message.opens`, which is the same for a repeated delivery. Only a person can close a failure."""
-        if not due or any(one.is_event for one in due) or self._context.state.cluster_row.format < FORMAT:
+        if not due or any(one.is_event for one in due) or not self._context.state.is_upgraded:
             return ""
         problems = sorted((one.key, one.is_critical, one.growth) for one in due)
         return sha256(repr((destination.key, problems)).encode()).hexdigest()[:32]

@@ -199,10 +199,8 @@ class BlobReplicator:
                 places[address] = CopyTarget(address, inventory.machine, True, inventory.size_bytes, host=host)
             elif address == self.masters[0] or is_loopback(host):
                 places[address] = CopyTarget(address, self._machine, True, 0, host=host)
-            else:
-                places[address] = CopyTarget(
-                    address, host, True, 0, host=host
-                )  # a guess, until it reports its machine
+            else:  # a guess, until the master reports its machine
+                places[address] = CopyTarget(address, host, True, 0, host=host)
         return Places(places, live)
 
     def is_down(self, holder: str) -> bool:
