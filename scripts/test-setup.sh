@@ -42,6 +42,7 @@ has_files=true
 if [ "$tier" -ge 2 ]; then
     need strace strace                       # failing disks
     need ip iproute2                         # cut links
+    need iptables iptables                   # lost packets
     need mkfs.ext4 e2fsprogs                 # power cuts
     need curl curl                           # the health check of the image
     need chromium chromium fonts-dejavu-core # the dashboard
@@ -52,7 +53,6 @@ if [ "$tier" -ge 2 ]; then
     [ -e $cpython ] && [ -x .tools/promtool ] || has_files=false
 fi
 if [ "$tier" -ge 3 ]; then
-    need iptables iptables
     need cc gcc libc6-dev
     need dockerd docker.io
     need tini tini

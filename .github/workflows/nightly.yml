@@ -30,7 +30,7 @@ jobs:
             --volume "$RUNNER_TEMP/nightly:/nightly" \
             buildpack-deps:bookworm bash -euc '
               apt-get update -qq
-              DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends python3-venv iptables
+              DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends python3-venv
               cp -r /checkout /srv/tiflow
               exec /srv/tiflow/scripts/nightly.sh /nightly
             '

@@ -24,6 +24,8 @@ _TOKEN = re.compile(
     """,
     re.VERBOSE,
 )
+#: finds Celery's mark of a cut, or a literal that takes the rest of the text
+_hides_more = re.compile(r"\.\.\.'?[])}]*$|(?<![\w'])b'|\\'[,:)\]}]").search
 _CONSTANTS = {"None": None, "True": True, "False": False}
 
 
@@ -48,8 +50,12 @@ def arguments_preview(headers: Mapping[str, Any], parameters: Sequence[str]) -> 
         named = dict(zip(parameters, args, strict=False))
         if len(args) > len(parameters):
             named["*args"] = args[len(parameters) :]
+        elif len(args) < len(parameters) and _hides_more(str(headers["argsrepr"])):
+            named["args"] = _UNKNOWN
     if not isinstance(kwargs, dict):
         kwargs = {"kwargs": _UNKNOWN}
+    elif kwargs and _hides_more(str(headers["kwargsrepr"])):
+        kwargs["kwargs"] = _UNKNOWN
     return describe_arguments((), named | {str(key): value for key, value in kwargs.items()})
 
 

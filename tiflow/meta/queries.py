@@ -251,7 +251,7 @@ def _conditions(wanted: JobFilter) -> Iterator[Condition]:
         yield "+ended_at_ms < ?", [wanted.ended_before_ms]
     arguments = wanted_forms(wanted.arguments)
     for forms in arguments.values():
-        yield "(instr(info, ?) > 0 OR instr(info, ?) > 0)", [form.encode() for form in forms]
+        yield f"({' OR '.join(['instr(info, ?) > 0'] * len(forms))})", [form.encode() for form in forms]
     for part in "" if arguments else wanted.arguments, wanted.version:
         if part:
             yield "instr(info, ?) > 0", [part.encode()]

@@ -563,7 +563,8 @@ class _Attempts:
         yield from master._opening(self.address)
         first = FirstConnection({one: master.channel(one) for one in self._search.masters}, self.attempt_s())
         yield first
-        master.preferred, master.is_new = first.address() or master.preferred, False
+        # If none connects, the first master may have used up much of the time, and another one can tell the cause.
+        master.preferred, master.is_new = first.address() or self._search.masters[-1], False
         self._begin_search()
 
     def attempt_s(self, size_bytes: int = 0) -> float:

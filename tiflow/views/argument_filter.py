@@ -6,26 +6,33 @@ from functools import lru_cache
 from tiflow.errors import MASK, InvalidArgument
 from tiflow.spec.model import TEXT_CHARS_MAX
 
-SKIPPED = "was skipped, because its preview is too short for the filter; check its arguments, and select it by its id"
+SKIPPED = "was skipped, because its preview is too short or masked; check its arguments, and select it by its id"
 
 #: A shorter preview has kept the middles of its arguments. Shortening leaves at most one character unused for each.
 _FULL_CHARS = TEXT_CHARS_MAX - 13
 _TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"| days?, (?=\d+:)|, |[\w=]+|.""", re.S)
 _PAIR = re.compile(r"([\w.*-]+)=(.+)", re.S)
-_UNKNOWN = re.compile(rf"…|{re.escape(MASK)}|(?<![^=])<(?:job |step |\w+>)")
+_UNKNOWN = re.compile(rf"…|{re.escape(MASK)}|(?<![^=])<|(?<=\d)\.\.\.")  #: Celery cuts numbers with three dots
 
 
 @lru_cache(16)
-def wanted_forms(text: str) -> dict[str, tuple[str, str]]:
+def wanted_forms(text: str) -> dict[str, tuple[str, ...]]:
     """Return how a preview may show each NAME=VALUE of a filter, by name; {} if the filter is some other text."""
     pairs = [_PAIR.fullmatch(part) for part in _split(text)]
     if ", ".join(pair[0] for pair in pairs if pair) != text or len({pair[1] for pair in pairs if pair}) < len(pairs):
         pairs = [_PAIR.fullmatch(text)]  # a single string without quotes
-    forms = {}
+    forms: dict[str, tuple[str, ...]] = {}
     for name, value in (pair.groups() for pair in pairs if pair):
         is_quoted = len(value) > 1 and value[0] == value[-1] and value[0] in "'\""
-        one, other = (f"'{value[1:-1]}'", f'"{value[1:-1]}"') if is_quoted else (value, repr(value))
-        forms[name] = f"{name}={one}", f"{name}={other}"
+        if is_quoted:
+            shown = [f"'{value[1:-1]}'", f'"{value[1:-1]}"']
+        else:  # Celery's previews name these two classes
+            shown = [value, repr(value), f"UUID({value!r})", f"Decimal({value!r})"]
+        if re.match(r"[^'\"]*,\w+=", value):
+            raise InvalidArgument(
+                f"arguments = {text[:80]!r}: put a space after the comma between two arguments, or quote the value"
+            )
+        forms[name] = tuple(f"{name}={one}" for one in shown)
     return forms
 
 
@@ -49,12 +56,17 @@ def has_arguments(preview: str, text: str, *, is_expected: bool = False) -> bool
     verdict: bool | None = True
     for name, forms in wanted.items():
         named = [part for part in certain if part.startswith(f"{name}=")]
-        if len(named) == 1 and named[0] in forms and "…" not in named[0] and MASK not in named[0]:
+        if len(named) == 1 and named[0] in forms and _is_exact(named[0]):
             continue
         if not any(_may_be(part, name, form) for part in named or certain + unclear for form in forms):
             return False
         verdict = None
     return verdict
+
+
+def _is_exact(part: str) -> bool:
+    """Whether only one value has this text. Different objects share a text such as <Customer>."""
+    return "…" not in part and MASK not in part and "<" not in _TOKEN.findall(part.replace("=<job ", "="))
 
 
 def _may_be(part: str, name: str, form: str) -> bool:
@@ -82,7 +94,8 @@ def _arguments_in(preview: str) -> tuple[list[str], list[str]]:
     end = next(ends, len(preview))
     unclear = [preview[at:] for at in starts if len(", ".join(first)) <= at < end]
     unclear = [text for text in unclear if not re.match(r"…[])}:]", text)]  # the end of a container
-    if (is_full and preview.endswith("…")) or re.search(r"\b(kw)?args=…", preview):  # Celery may hide all names
+    # Celery may hide the names of arguments, or not know them.
+    if (is_full and preview.endswith("…")) or re.search(r"\b(kw)?args=…|\*args=", preview):
         unclear.append("…")
     return first + _split(preview[end:]), unclear
 

@@ -106,6 +106,7 @@ def test_the_list_is_sorted_before_it_is_cut(cluster: Cluster):
         (["cancel", "--all", "--yes"], 2, "needs a filter"),
         (["cancel", "--all", "--yes", "--project", ""], 2, "has an empty value"),
         (["cancel", "--all", "--yes", "--search", ""], 2, "is empty"),
+        (["cancel", "--all", "--yes", "--arguments", "a=1", "--arguments", "b=2"], 2, "must be given only once"),
         (["cancel", "--all", "--search", "new"], 2, "cannot ask for confirmation without a terminal"),
         (["cancel", "red:new-red", "--project", "blue"], 2, "needs --all"),
         (["cancel", "red:new-red", ""], 2, "is not a job id"),

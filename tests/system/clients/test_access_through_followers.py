@@ -16,7 +16,6 @@ from tests.support.calls import start_command
 from tests.support.cluster import REPOSITORY, Cluster, eventually
 from tests.support.network import OUTSIDE, Network, enter_own_network
 from tests.unit.client.conftest import FakeExecutor
-from tiflow.client.cluster import large_results
 from tiflow.errors import Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.tiflow_pb2_grpc import add_ExecutorServicer_to_server
@@ -78,10 +77,10 @@ def scenario(store: Path) -> None:
 
         sh(f"ip -n {leader} route del blackhole {OUTSIDE}/32")  # saves the time of connection attempts
         cluster.kill_host("e2")  # its lease has not ended, so nothing is known to be lost
-        large_results.FETCH_S_MAX = 0
-        for unreachable in (client.job("e2-batch").results(details=True), client.job("e2").logs(0)):
-            with pytest.raises(Unavailable, match=r"cannot reach executor .* directly or through a master"):
-                next(unreachable)
+        # a map succeeds only after its results have a copy on another machine, but logs have no copy
+        assert [result.strip() for result in client.job("e2-batch").results()] == [NUMBERS.strip()] * 2
+        with pytest.raises(Unavailable, match=r"cannot reach executor .* directly or through a master"):
+            next(client.job("e2").logs(0))
         assert client.job("e2-batch").info().state == "succeeded"
         stranger.stop(0)
 

@@ -15,8 +15,8 @@ from tiflow.base.addresses import parse_address
 from tiflow.client.client import Client
 from tiflow.rpc import channel, loop_channel, to_masters
 from tiflow.rpc.api.cluster import GetResultStore
-from tiflow.rpc.pending import finish_in_loop
-from tiflow.security import tls
+from tiflow.rpc.pending import finish, finish_in_loop
+from tiflow.security import certificates, tls
 
 LONG_S = 3_600
 
@@ -61,6 +61,18 @@ def use(cluster: Cluster, addresses: str, way: str) -> None:
 @pytest.mark.parametrize("way", ["thread", "loop", "start"])
 def test_a_client_passes_over_silent_masters(cluster: Cluster, silent: str, way: str):
     use(cluster, f"{silent},{silent.replace('127.0.0.1', 'localhost')},{cluster.master_addrs}", way)
+
+
+def test_if_no_master_connects_the_silent_one_is_not_tried_first_again(cluster, silent: str, tmp_path, monkeypatch):
+    """It would use up a short timeout, and hide that the other master has a certificate of another CA."""
+    monkeypatch.setattr(to_masters, "FIRST_ATTEMPT_S_MAX", 0.5)
+    certificates.create_authority(tmp_path, days=1)
+
+    with Client(f"{silent},{cluster.master_addrs}", ca_path=tmp_path / "ca.pem") as client:
+        attempts = to_masters._Attempts(client.services.masters, GetResultStore(), None)
+        finish(attempts.choose_master())
+
+    assert attempts.address == cluster.master_addrs
 
 
 def test_the_ca_is_fetched_from_the_master_that_answers(cluster: Cluster, silent: str):

@@ -3,10 +3,13 @@
 import random
 from dataclasses import dataclass
 from datetime import date, timedelta
+from decimal import Decimal
 from pathlib import PurePosixPath
 from typing import Any
+from uuid import UUID
 
 import pytest
+from celery.utils.saferepr import saferepr
 
 from tiflow.celery.previews import arguments_preview
 from tiflow.errors import InvalidArgument
@@ -100,6 +103,38 @@ def test_what_users_type(text: str, value: Any, verdict: bool | None):
 def test_an_action_refuses_a_part(text: str):
     with pytest.raises(InvalidArgument, match="write NAME=VALUE"):
         check_is_whole(text)
+
+
+def test_a_comma_without_a_space_is_refused():
+    with pytest.raises(InvalidArgument, match="put a space after the comma"):
+        check_is_whole("customer=7,region=asia")
+    assert has_arguments(preview(x="7,y=8"), "x='7,y=8'")
+
+
+@pytest.mark.parametrize("value", [object(), b"ab", [object()]])
+def test_a_text_that_different_objects_share_decides_nothing(value: Any):
+    assert has_arguments(preview(x=value), preview(x=value)) is None
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+@pytest.mark.parametrize(
+    ("rows", "customer", "verdict"),
+    [
+        ([], 7, True),
+        ([], UUID(int=7), True),
+        ([], Decimal("7.5"), True),
+        (list(range(300)), 7, None),
+        ([{"sku": f"item-{n}", "count": n} for n in range(40)], 7, None),
+        (b"ab", 7, None),
+        ("C:\\", 7, None),
+    ],
+)
+def test_no_celery_task_is_missed_in_silence(rows: Any, customer: Any, verdict: bool | None, by_name: bool):
+    args, kwargs = ((), {"rows": rows, "customer": customer}) if by_name else ((rows, customer), {})
+    headers = {"argsrepr": saferepr(args, maxlen=1_024), "kwargsrepr": saferepr(kwargs, maxlen=1_024)}
+    shown = join_arguments((), arguments_preview(headers, ["rows", "customer"]))
+
+    assert has_arguments(shown, f"customer={customer}") in (verdict, True), shown
 
 
 def test_a_whole_path_gets_no_quotes():

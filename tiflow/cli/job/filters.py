@@ -21,10 +21,13 @@ _OPTIONS = {name: rule for name, rule in RULES.items() if rule.option}
 _COMPLETED = {"project": PROJECT, "schedule": SCHEDULE}
 
 
-def _not_empty(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
-    if value is not None and not value.strip():  # an unset variable in a script must not match all jobs
+def _one_value(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> str | None:
+    if len(values) > 1:  # keeping only the last one would select more jobs
+        remedy = ', as in "customer=7, region=asia"' if option.name == "arguments" else ""
+        raise click.BadParameter(f"must be given only once{remedy}")
+    if values and not values[0].strip():  # an unset variable in a script must not match all jobs
         raise click.BadParameter("is empty")
-    return value
+    return values[0] if values else None
 
 
 def _split(context: click.Context, option: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
@@ -38,9 +41,9 @@ def filter_options(function: F) -> F:
     """Add an option for each field of `JobFilter`. Pass their values to `list_arguments`."""
     for name, rule in reversed(_OPTIONS.items()):
         *flags, metavar = rule.option.split()
-        settings: dict[str, Any] = {"callback": _not_empty}
+        settings: dict[str, Any] = {"multiple": True, "callback": _one_value}
         if DEFAULTS[name] == ():
-            settings = {"multiple": True, "callback": _split if metavar.endswith(",...") else None}
+            settings["callback"] = _split if metavar.endswith(",...") else None
         option = click.option(*flags, type=_COMPLETED.get(name), metavar=metavar, help=rule.help, **settings)
         function = option(function)
     return function

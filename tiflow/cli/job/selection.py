@@ -319,7 +319,7 @@ def confirm(action: Action, examples: Sequence[JobInfo], extent: Extent, argumen
     if extent.jobs > len(examples):
         echo(f"… and {extent.jobs - len(examples):,} more; --dry-run lists all", err=True)
     for forms in wanted_forms(arguments or "").values():  # the table may be too narrow to show the argument
-        echo(f"each job has the argument {' or '.join(forms)}", err=True)
+        echo(f"each job has the argument {' or '.join(forms[:2])}", err=True)
     running = extent.running
     hint, answers = "[y/N]", ("y", "yes")
     if running > TYPED_ABOVE:
