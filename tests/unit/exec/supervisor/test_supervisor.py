@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -102,6 +102,15 @@ def test_paths_and_variables_in_a_message_need_not_be_utf8():
         assert list(protocol.FrameReader(supervisor_end).read()) == [(sent, [])]
 
 
+def open_files() -> set[tuple[str, str]]:
+    """Counting them would not do, because the threads and the garbage of earlier tests close files at any time."""
+    files = set()
+    for fd in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):
+            files.add((fd, os.readlink(f"/proc/self/fd/{fd}")))
+    return files
+
+
 def test_the_descriptors_of_the_next_message_are_not_open_while_a_worker_is_forked():
     """A project chooses the size of its commands, and thus where a read ends. Linux joins the rest of a message with
     the next message, whose descriptors may hold the secrets of another project."""
@@ -110,11 +119,11 @@ def test_the_descriptors_of_the_next_message_are_not_open_while_a_worker_is_fork
         with agent_end, supervisor_end, open(os.devnull, "rb") as file:
             for message in (command(argv=["x" * size]), STARTS["worker"], command(has_secrets=True)):
                 socket.send_fds(agent_end, [protocol.frame(message, 1)], [file.fileno()])
-            files = len(os.listdir("/proc/self/fd"))
+            files = open_files()
 
             for _, (fd,) in protocol.FrameReader(supervisor_end).read():
                 os.close(fd)
-                assert len(os.listdir("/proc/self/fd")) == files
+                assert not open_files() - files
 
 
 def test_the_reaper_is_forked_before_any_library_is_loaded():
@@ -163,7 +172,7 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(i
     with agent_end, supervisor_end:
         supervisor = server.Supervisor(supervisor_end, isolator=isolator)
         supervisor._handle(protocol.RenewLease(procs.boot_ns() + 60 * 10**9), [])
-        files = len(os.listdir("/proc/self/fd"))
+        files = open_files()
         monkeypatch.setattr(os if op == "worker" else procs, call, failing(errno.EAGAIN))
 
         supervisor._handle(STARTS[op], [os.open(os.devnull, os.O_RDWR) for _ in range(4)])
@@ -172,7 +181,7 @@ def test_a_process_that_cannot_be_started_is_reported_and_no_file_is_left_open(i
         answers = [answer for answer, _ in protocol.FrameReader(agent_end).read()]
         why = "no process could be started: Resource temporarily unavailable"
         assert answers == [protocol.Alive(), protocol.StartFailed("c1", why, final=False)]
-        assert len(os.listdir("/proc/self/fd")) == files
+        assert not open_files() - files
 
 
 @pytest.mark.parametrize(("forks", "is_killed"), [(10, False), (1, True)], ids=["busy", "hanging"])
