@@ -24,7 +24,7 @@ from tiflow.python.runner import Function
 from tiflow.spec import job_file, placeholders
 from tiflow.spec.data.items import item_text
 from tiflow.spec.limit_option import parse_limits
-from tiflow.spec.model import Command, Files
+from tiflow.spec.model import GUARDED_ITEMS, Command, Files
 from tiflow.spec.options import plain
 
 ITEM_BYTES_MAX = 1 << 20  #: of a submitted call or a step, whose item must fit into a message and into the log
@@ -70,13 +70,20 @@ class CommandLine:
 
         text = item_text(msgpack.encode(plain_item(item)))
         index = int(task_variables().get("TIFLOW_INDEX", "0"))
-        task = running.own_task_spec()
+        values, task = placeholders.Values(text, index), running.own_task_spec()
         scheduled = None if task is None else task.scheduled
         try:
-            work, variables = placeholders.fill_command(self.work(), env or {}, os.environ, text, index, scheduled)
+            work, variables = placeholders.fill_command(
+                self.work(),
+                env or {},
+                os.environ,
+                values,
+                scheduled,
+                trusts_whitespace=not running.follows(GUARDED_ITEMS),
+            )
             stdin = self.stdin_data or work.stdin.encode()
             if self.stdin_file:
-                stdin = Path(placeholders.fill(self.stdin_file, text, index)).expanduser().read_bytes()
+                stdin = Path(values.fill(self.stdin_file)).expanduser().read_bytes()
             program = work.argv[0]
             if work.cwd and "/" in program:
                 program = os.path.abspath(program)
@@ -133,15 +140,16 @@ def check_call(task: Function, args: Sequence[Any], kwargs: Mapping[str, Any]) -
 
 def uses_item(task: Function) -> bool:
     line = line_of(task)
-    texts = [*line.argv, line.cwd, line.stdin, *task._explicit_options.get("env", {}).values()]
-    return any(map(placeholders.count_items, texts)) or _client_uses_item(task)
+    options = task._explicit_options
+    texts = [*line.argv, line.cwd, line.stdin, *options.get("env", {}).values(), *plain(options.get("outputs", ()))]
+    return any(map(placeholders.has_item, texts)) or _client_uses_item(task)
 
 
 def _client_uses_item(task: Function) -> bool:
     """Whether the item selects the files that the client uploads, or the key or the cost of a limit."""
     options = task._explicit_options
     paths = [line_of(task).stdin_file, *plain(options.get("inputs", ()))]
-    if any(map(placeholders.count_items, paths)):
+    if any(map(placeholders.has_item, paths)):
         return True
     return any(limit.parameters for limit in parse_limits(plain(options.get("limit", [])), "limit"))
 

@@ -76,7 +76,7 @@ def command(
 
     Args:
         argv: The program and its arguments. ``{item}`` is replaced by the item, and ``{index}`` by the index of the
-            task in its job. The same applies to `cwd`, `stdin`, `inputs` and the values of `env`.
+            task in its job. The same applies to `cwd`, `stdin`, `inputs`, `outputs` and the values of `env`.
         cwd: The directory in which the program starts. The default is the current directory if it exists on the
             executor, and otherwise an empty directory.
         stdin: The program's standard input: text, bytes, or the `pathlib.Path` of a file on this machine. In a

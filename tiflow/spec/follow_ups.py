@@ -79,7 +79,7 @@ def as_job_file(value: Any, key: str) -> dict[str, Any]:
     if "url" not in table:
         return _COMMAND | table
     url = table.pop("url")
-    for other in ("argv", "function", "items", "items-glob", "items-file", "count", "secrets"):
+    for other in ("argv", "function", "items", "items-glob", "items-file", "items-table", "count", "secrets"):
         if other in table:
             raise InvalidArgument(f"{key}.{other}: has no effect with url; remove one of them")
     if isinstance(url, str) and url.startswith(SECRET):

@@ -26,8 +26,9 @@ from tiflow.base.paths import is_of_executors, with_slashes
 from tiflow.base.text import show
 from tiflow.base.toml import check_keys, read_toml, type_error
 from tiflow.errors import InvalidArgument
+from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_count, items_encode
-from tiflow.spec.data.sources import lines
+from tiflow.spec.data.sources import items_in
 from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP, as_job_file, is_job_file
 from tiflow.spec.images import with_selector
 from tiflow.spec.limit_option import with_item_keys
@@ -71,6 +72,7 @@ class TasksFile(Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknow
     items: tuple[Any, ...] | None = None
     items_glob: str | None = None  #: {python-stdlib} is replaced by the directory of the standard library
     items_file: str | None = None  #: file with one item per line; `-`: stdin
+    items_table: str | None = None  #: CSV file with a header and one item per row; `-`: stdin
     count: int | None = None
 
 
@@ -83,8 +85,8 @@ JobFile: Any = defstruct("JobFile", _OPTION_FIELDS, bases=(TasksFile,), module=_
 def load_job(path: str | os.PathLike[str], *, id: str = "") -> JobSpec:
     """Read a job file in TOML.
 
-    The files that `items-glob` and `items-file` refer to are read when the job is submitted, or at each run of a
-    schedule.
+    The files that `items-glob`, `items-file` and `items-table` refer to are read when the job is submitted, or at
+    each run of a schedule.
 
     Example::
 
@@ -272,9 +274,10 @@ def _check_absolute(file: TasksFile, table: Mapping[str, Any], at: str) -> None:
     reason = "needs a client that sends the files; use `tiflow job run`"
     _refuse_keys(table, ("working-dir", "stdin-file", "inputs"), at, reason)
     names = [("cwd", file.cwd or None), ("items-glob", file.items_glob), ("items-file", file.items_file)]
+    names.append(("items-table", file.items_table))
     names += [("path", entry) for entry in file.path or ()] + [("argv", one) for one in file.argv[:1] if "/" in one]
     for key, name in names:
-        if name is not None and not name.startswith(("/", "{item}", STDLIB)):
+        if name is not None and not name.startswith(("/", "{item}", "{item.", STDLIB)):
             raise InvalidArgument(f"{at}{key} = {show(name)}: must be an absolute path on the executors")
 
 
@@ -294,7 +297,26 @@ def _task_spec(file: TasksFile, table: Mapping[str, Any], at: str, directory: Pa
         files = Files(str(directory), stdin_file=file.stdin_file)
     items = _items(file, at, directory)
     task = TaskSpec(work, directory=str(directory or ""), files=files, **items)
-    return _with_table(task, table, at, directory)
+    task = _with_table(task, table, at, directory)
+    _check_placeholders(task, at)
+    return task
+
+
+def _check_placeholders(task: TaskSpec, at: str) -> None:
+    """Raise InvalidArgument for a placeholder that nothing would fill."""
+    if placeholders.has_any(task.items_from):
+        raise InvalidArgument(f"{at}{task.items_from}: the source of the items cannot depend on an item or an index")
+    if not isinstance(task.work, Command):
+        for name, value in task.env.items():
+            if placeholders.has_any(value) or placeholders.has_time(value):
+                raise InvalidArgument(f"{at}env.{name} = {show(value)}: only commands have placeholders in env")
+        return
+    for word in task.work.argv:
+        if re.fullmatch(r"\{item\.\w+\}", word) and not task.has_rows:
+            raise InvalidArgument(f"{at}argv has {word}, which needs items-table; for other items, write {{item}}")
+    has_placeholder = any(map(placeholders.has_any, placeholders.templates_of(task)))
+    if "{}" in task.work.argv and (task.items or task.items_from) and not has_placeholder:
+        raise InvalidArgument(f"{at}argv has {{}}, which is no placeholder in tiflow; write {{item}}")
 
 
 def _with_table(task: TaskSpec, table: Mapping[str, Any], at: str, directory: Path | None) -> TaskSpec:
@@ -325,7 +347,7 @@ def command(argv: Sequence[str | os.PathLike[str]], cwd: str, result: str, direc
 
     def absolute(name: str) -> str:
         # the item may be an absolute path; the executor resolves it
-        is_resolved = name.startswith("{item}") or is_of_executors(name)
+        is_resolved = name.startswith(("{item}", "{item.")) or is_of_executors(name)
         return with_slashes(name) if is_resolved else str(Path(directory, name))
 
     words = [os.fspath(part) for part in argv]
@@ -341,6 +363,7 @@ def _items(file: TasksFile, at: str, directory: Path | None) -> dict[str, Any]:
         "items": file.items,
         "items-glob": file.items_glob,
         "items-file": file.items_file,
+        "items-table": file.items_table,
         "count": file.count,
     }
     given = [name for name, value in sources.items() if value is not None]
@@ -359,13 +382,16 @@ def _items(file: TasksFile, at: str, directory: Path | None) -> dict[str, Any]:
             if pattern.startswith(STDLIB) or is_of_executors(pattern)
             else os.path.join(glob.escape(str(directory or "/")), pattern),
         }
-    if file.items_file not in (None, "-"):
-        name = str(file.items_file)
-        return {"count": 0, "items_file": name if is_of_executors(name) else str(Path(directory or "/", name))}
-    if file.items is None and file.items_file is None:
+    has_rows = file.items_table is not None
+    name = file.items_table if has_rows else file.items_file
+    if name is not None and name != "-":
+        path = name if is_of_executors(name) else str(Path(directory or "/", name))
+        return {"count": 0, "items_file": path, "has_rows": has_rows}
+    if file.items is None and name is None:
         return {"count": 1 if file.count is None else file.count}
     try:
-        blocks = items_encode(lines(sys.stdin.read()) if file.items is None else file.items)
+        items = items_in(sys.stdin.buffer.read(), "stdin", has_rows=has_rows) if file.items is None else file.items
+        blocks = items_encode(items)
     except InvalidArgument as error:
         raise InvalidArgument(f"{at}{error}") from None
-    return {"count": items_count(blocks), "items": blocks}
+    return {"count": items_count(blocks), "items": blocks, "has_rows": has_rows}

@@ -187,6 +187,7 @@ OWN_KEYS = 4  #: a call cannot read an idempotency key that another effect may h
 LIMITED_LOADING = 4  #: loading has a time limit even without `timeout`
 SURROUNDED_BATCHES = 4  #: middleware surrounds a batch, and not each of its calls
 DATA_OUTBOXES = 4  #: an outbox holds only data unless the user says otherwise
+GUARDED_ITEMS = 4  #: an item with punctuation is refused in any text of a command that has whitespace
 FAILING_EXITS = 5  #: `sys.exit(0)` is a failure. The `function` of a job file stays at the rules before this one
 CURRENT_RULES = FAILING_EXITS
 
@@ -492,8 +493,9 @@ class TaskSpec(Record, frozen=True):
     lease_ms: Annotated[Millis, Between(0, LEASE_MS_MAX)] = 0
     at_most_once: bool = False  #: whether an interrupted attempt fails instead of running again
     app: Annotated[AppSpec, Since(5)] = NO_APP
+    has_rows: Annotated[bool, Since(5)] = False  #: whether the items are the rows of a table, such as `items_file`
 
-    __added_fields__ = ("lease_ms", "at_most_once", "app")  # see `digests._record_values`
+    __added_fields__ = ("lease_ms", "at_most_once", "app", "has_rows")  # see `digests._record_values`
 
     @property
     def threads(self) -> int:

@@ -1,23 +1,26 @@
-"""The placeholders `{item}`, `{index}`, `{scheduled_at}` and `{scheduled_date}` of commands.
+"""The placeholders `{item}`, `{item.COLUMN}`, `{index}`, `{scheduled_at}` and `{scheduled_date}` of commands.
 
 An item is data. Inside the script of `sh -c` or `python -c`, most punctuation would turn an item into code, and a
 space would split it. Quoting cannot prevent this, because the right quotes depend on the context, so such items are
-rejected.
+rejected. No list of interpreters is complete, so any text with whitespace counts as a script.
 """
 
+import glob
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import filterfalse, pairwise
+from typing import NamedTuple
 
+from msgspec import json
 from msgspec.structs import replace
 
-from tiflow.spec.model import Command, ScheduledTime
+from tiflow.spec.model import Command, ScheduledTime, TaskSpec
 
 COMMAND_CHARS_MAX = 6 << 20  #: limit of Linux on arguments and environment together
 STDIN_CHARS_MAX = 32 << 20  #: of the items in the text of stdin, which the executor holds in memory
 REMEDY = """pass it as an argument, as in ["sh", "-c", 'wc -l "$1"', "sh", "{item}"]"""
 
-_PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index)\}")  # ${item} is a variable of the shell
+_PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index|item\.([^{}]+))\}")  # ${item} is a variable of the shell
 _TIME = re.compile(r"(?<!\$)\{scheduled_(at|date)\}")
 _VARIABLE = re.compile(r"\$(\$|[A-Za-z_][A-Za-z0-9_]*|\{[^{}]*\})")
 _is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
@@ -31,9 +34,39 @@ _INTERPRETERS = (
 )
 
 
-def fill(template: str, item: str, index: int) -> str:
-    """Replace the placeholders in a single pass, so that "{index}" in an item stays as it is."""
-    return _PLACEHOLDER.sub(lambda match: item if match[1] == "item" else str(index), template)
+class Values(NamedTuple):
+    """What the placeholders of one task stand for."""
+
+    item: str
+    index_of_task: int = 0
+    row: Mapping[str, str] | None = None  #: without a table, `{item.COLUMN}` is ordinary text
+
+    @classmethod
+    def of(cls, task: TaskSpec, item: str, index: int) -> "Values":
+        return cls(item, index, json.decode(item, type=dict[str, str]) if task.has_rows else None)
+
+    def fill(self, template: str, escape: Callable[[str], str] = str) -> str:
+        """Replace the placeholders in a single pass, so that "{index}" in an item stays as it is."""
+        return _PLACEHOLDER.sub(
+            lambda match: match[0] if (text := self._text(match)) is None else escape(text), template
+        )
+
+    def inserted(self, template: str) -> list[str]:
+        """Return the texts that `fill` inserts."""
+        return [text for text in map(self._text, _PLACEHOLDER.finditer(template)) if text is not None]
+
+    def _text(self, match: re.Match[str]) -> str | None:
+        if match[2] is None:
+            return self.item if match[1] == "item" else str(self.index_of_task)
+        if self.row is None:
+            return None
+        if (key := column_key(match[2])) not in self.row:
+            raise ValueError(f"{match[0]:.80} names no column of the table; use one of {', '.join(self.row):.400}")
+        return self.row[key]
+
+
+def column_key(name: str) -> str:
+    return "_".join(name.lower().split())
 
 
 def fill_time(template: str, scheduled: ScheduledTime | None) -> str:
@@ -77,53 +110,82 @@ def fill_command(
     work: Command,
     env: Mapping[str, str],
     variables: Mapping[str, str],
-    item: str,
-    index: int,
+    values: Values,
     scheduled: ScheduledTime | None,
+    *,
+    trusts_whitespace: bool = False,
 ) -> tuple[Command, dict[str, str]]:
     """Return a command and its `env` without placeholders. The values of `env` may refer to `variables`.
+
+    With `trusts_whitespace`, only the scripts of known interpreters count as scripts, as stored jobs expect.
 
     Raises:
         ValueError: The task does not describe a valid command.
     """
-    chars = len(item) * sum(map(count_items, (*work.argv, *env.values(), work.cwd)))
+    chars = sum(len(text) for template in (*work.argv, *env.values(), work.cwd) for text in values.inserted(template))
     if chars > COMMAND_CHARS_MAX:
         raise ValueError(f"the command must be at most {COMMAND_CHARS_MAX} characters, got {chars} from its item")
-    chars = len(item) * count_items(work.stdin)
+    chars = sum(map(len, values.inserted(work.stdin)))
     if chars > STDIN_CHARS_MAX:
         raise ValueError(f"stdin must be at most {STDIN_CHARS_MAX} characters, got {chars} from its item")
-    if not is_safe(work.argv, item):
-        raise ValueError(
-            f"its item {item!r:.80} would be split or run as code, because {{item}} is part of a script in argv; "
-            f"{REMEDY}"
-        )
+    for script in possible_scripts(work, env, trusts_whitespace=trusts_whitespace):
+        for text in filterfalse(_is_word, values.inserted(script)):
+            raise ValueError(
+                f"its item {text!r:.80} would be split or run as code, because it is only a part of {script!r:.80}; "
+                f"{REMEDY}"
+            )
 
     def filled(template: str) -> str:
-        return fill(fill_time(template, scheduled), item, index)
+        return values.fill(fill_time(template, scheduled))
 
     env = {name: expand(name, value, variables, filled) for name, value in env.items()}
-    stdin = fill(work.stdin, item, index)
-    return replace(work, argv=tuple(map(filled, work.argv)), cwd=filled(work.cwd), stdin=stdin), env
+    return replace(work, argv=tuple(map(filled, work.argv)), cwd=filled(work.cwd), stdin=filled(work.stdin)), env
+
+
+def fill_outputs(task: TaskSpec, index: int, item: Callable[[], str]) -> tuple[str, ...]:
+    """Return the patterns of a task's output files, in which its item matches literally. Raises ValueError.
+
+    `item` returns the text of the item. It is only called if needed, because a function's item may have no text."""
+    is_needed = any(has_item(pattern, has_rows=task.has_rows) for pattern in task.outputs)
+    values = Values.of(task, item(), index) if is_needed else Values("", index)
+    patterns = tuple(values.fill(fill_time(pattern, task.scheduled), glob.escape) for pattern in task.outputs)
+    for pattern in patterns:
+        if not pattern or pattern.startswith("/") or ".." in pattern.split("/"):
+            raise ValueError(
+                f"outputs = {pattern!r:.200}: must be below the task's directory; use items with relative names, "
+                "or let the command write to a fixed name"
+            )
+    return patterns
+
+
+def templates_of(task: TaskSpec) -> list[str]:
+    """Return the texts of a task in which `{item}` is replaced."""
+    texts = list(task.outputs)
+    if isinstance(task.work, Command):
+        texts += [*task.work.argv, task.work.cwd, task.work.stdin, *task.env.values()]
+    return texts if task.files is None else [*texts, *task.files.inputs, task.files.stdin_file]
 
 
 def has_any(template: str) -> bool:
-    """Whether a text contains a placeholder whose value depends on the task."""
+    """Whether a text may contain a placeholder whose value depends on the task."""
     return bool(_PLACEHOLDER.search(template))
 
 
-def count_items(template: str) -> int:
-    """Return how often `fill` inserts the item."""
-    return _PLACEHOLDER.findall(template).count("item")
+def has_time(template: str) -> bool:
+    return bool(_TIME.search(template))
 
 
-def has_item_in_script(argv: Sequence[str]) -> bool:
-    """Whether the item becomes a part of a script. If it is the whole script, it is meant to be code."""
-    return any(script != "{item}" and count_items(script) for script in _scripts(argv))
+def has_item(template: str, *, has_rows: bool = False) -> bool:
+    """Whether `fill` inserts the item, or a column of it."""
+    return any(name == "item" or (has_rows and column) for name, column in _PLACEHOLDER.findall(template))
 
 
-def is_safe(argv: Sequence[str], item: str) -> bool:
-    """Whether a command treats this item as one piece of data."""
-    return bool(_is_word(item)) or not has_item_in_script(argv)
+def possible_scripts(work: Command, env: Mapping[str, str], *, trusts_whitespace: bool = False) -> list[str]:
+    """Return the texts in which an item could become code. A lone item is meant to be whatever the text is."""
+    scripts = list(_scripts(work.argv))
+    if not trusts_whitespace:
+        scripts += [text for text in (*work.argv[1:], work.stdin, *env.values()) if len(text.split(maxsplit=1)) > 1]
+    return [script for script in scripts if not _PLACEHOLDER.fullmatch(script.strip())]
 
 
 def _scripts(argv: Sequence[str]) -> Iterator[str]:

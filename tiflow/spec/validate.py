@@ -10,7 +10,16 @@ from msgspec.structs import replace
 
 from tiflow.spec import placeholders
 from tiflow.spec.data import packs
-from tiflow.spec.data.items import PAGE_BYTES_MAX, PAGE_ITEMS, check_items, check_texts, items_count
+from tiflow.spec.data.blocks import without_header
+from tiflow.spec.data.items import (
+    PAGE_BYTES_MAX,
+    PAGE_ITEMS,
+    check_items,
+    check_texts,
+    item_text,
+    items_count,
+    items_slice,
+)
 from tiflow.spec.field_errors import InvalidField
 from tiflow.spec.follow_ups import check_nesting, follow_ups
 from tiflow.spec.gangs import check_gang
@@ -296,6 +305,18 @@ def _check_items(task: TaskSpec) -> None:
         count = items_count(task.items)
         if count != task.count:
             raise InvalidField("count", f"differs from the number of items, {count}", task.count)
+        if task.has_rows:
+            _check_columns(task)
+
+
+def _check_columns(task: TaskSpec) -> None:
+    try:
+        first = item_text(bytes(without_header(items_slice(task.items, 0, 1))))
+        values = placeholders.Values.of(task, first, 0)
+        for template in placeholders.templates_of(task):
+            values.fill(template)
+    except ValueError as error:
+        raise InvalidField("items_table", str(error)) from None
 
 
 def _check_attachments(task: TaskSpec, key: str) -> None:

@@ -74,7 +74,7 @@ def test_a_limit_per_executor_is_refused_for_calls_that_are_admitted_separately(
 
 def test_variables_are_expanded_once_and_must_be_set():
     def fill(text: str) -> str:
-        return placeholders.fill(text, "$A", 0)
+        return placeholders.Values("$A").fill(text)
 
     assert placeholders.expand("X", "$A:${A}:$$A:{item}", {"A": "{item}"}, fill) == "{item}:{item}:$A:$A"
     with pytest.raises(ValueError, match=r"env.X: \$B is not set"):

@@ -30,7 +30,7 @@ project_option = click.option(
     metavar="NAME",
     help="Project of the job. Default: from the job file, context or token.",
 )
-_ITEMS = ("items", "items-glob", "items-file")
+_ITEMS = ("items", "items-glob", "items-file", "items-table")
 _PART = r'"[^"]+"|[^\s."=]+'
 
 

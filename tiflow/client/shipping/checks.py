@@ -6,6 +6,7 @@ from functools import lru_cache
 from tiflow.errors import InvalidArgument
 from tiflow.python import previews
 from tiflow.spec import placeholders
+from tiflow.spec.data.items import check_texts
 from tiflow.spec.follow_ups import all_task_specs
 from tiflow.spec.images import engine_in
 from tiflow.spec.model import (
@@ -22,12 +23,18 @@ def check(spec: JobSpec) -> None:
     check_job(spec)
     for task in all_task_specs(spec):
         if isinstance(task.work, Command):
-            warn_about(task.work, has_items=bool(task.items or task.items_from or task.has_pages))
+            warn_about(
+                task.work, has_items=bool(task.items or task.items_from or task.has_pages), has_rows=task.has_rows
+            )
+        elif any(map(placeholders.has_item, task.outputs)):
+            check_texts(task.items, "items")
 
 
-def warn_about(command: Command, *, has_items: bool) -> None:
+def warn_about(command: Command, *, has_items: bool, has_rows: bool = False) -> None:
     """Log a warning for each likely mistake in a command."""
-    if has_items and placeholders.has_item_in_script(command.argv):
+    if has_items and any(
+        placeholders.has_item(one, has_rows=has_rows) for one in placeholders.possible_scripts(command, {})
+    ):
         _warn_once_about_script(tuple(command.argv))
     engine = engine_in(command)
     if engine:

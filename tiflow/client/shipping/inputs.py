@@ -46,9 +46,10 @@ def own_inputs(task: TaskSpec, files: Files, start: str) -> list[list[SentFile]]
     tasks: list[list[SentFile]] = []
     count = 0
     for index, item in enumerate(_items(task, [*patterns, files.stdin_file])):
-        found = _matches([placeholders.fill(one, glob.escape(item), index) for one in patterns], files.base, start)
+        values = placeholders.Values.of(task, item, index)
+        found = _matches([values.fill(one, glob.escape) for one in patterns], files.base, start)
         if has_stdin:
-            found.append(_stdin(placeholders.fill(files.stdin_file, item, index), files.base))
+            found.append(_stdin(values.fill(files.stdin_file), files.base))
         tasks.append(found)
         count += len(found)
         if count > FILES_MAX or task.count > FILES_MAX:
@@ -65,7 +66,7 @@ def _expanded(pattern: str, base: str) -> str:
 
 
 def _items(task: TaskSpec, templates: Sequence[str]) -> Iterator[str]:
-    if not (task.items and any(map(placeholders.count_items, templates))):
+    if not (task.items and (task.has_rows or any(map(placeholders.has_item, templates)))):
         yield from map(str, range(task.count))
         return
     for block in task.items:

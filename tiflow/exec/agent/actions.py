@@ -94,6 +94,7 @@ class Assignment(Struct, frozen=True):
     origins: tuple[int, ...] = ()  #: the fences of the attempts with `at_most_once` that have started the tasks
     is_retried: bool = False  #: whether a user has retried the tasks after they had failed; only set with `worker`
     rate_waste: float = 0.0  #: see `sched.plan.limit_admission.rate_waste`; likewise
+    guards_items: bool = False  #: the opposite of `trusts_whitespace` in `placeholders.fill_command`
 
     @property
     def deployed_code(self) -> DeployedCode | None:

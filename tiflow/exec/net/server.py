@@ -4,12 +4,12 @@ import asyncio
 import hashlib
 import os
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any, TypeAlias
 
-from msgspec import msgpack
+from msgspec import json, msgpack
 from msgspec.structs import replace
 
 from tiflow.base import shared_store
@@ -84,18 +84,19 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         try:
             async with self._item_readers:
                 items = await self._read_items(request)
-        except (OSError, task_user.UnusableUser) as error:
+        except (OSError, ValueError, task_user.UnusableUser) as error:
             raise Unavailable(f"the items cannot be read: {error}") from None
         return pb.ReadItemsReply(items=items_encode(items))
 
-    async def _read_items(self, request: pb.ReadItemsRequest) -> list[str]:
+    async def _read_items(self, request: pb.ReadItemsRequest) -> Sequence[object]:
         """Read the items of a scheduled job as its project's user. Raises InvalidArgument, UnusableUser, OSError."""
         sandbox = self._sandboxes.take("items", task_user.of_project(request.project, request.project_uid))
         may_run = True
         try:
-            items = await self._supervisor.run_helper(sandbox, protocol.ReadItems(request.glob, request.file))
+            call = protocol.ReadItems(request.glob, request.file, request.has_rows)
+            lines = await self._supervisor.run_helper(sandbox, call)
             may_run = False
-            return items
+            return [json.decode(line, type=dict[str, str]) for line in lines] if request.has_rows else lines
         finally:
             self._sandboxes.release(sandbox, may_run=may_run)
 

@@ -115,6 +115,7 @@ def assignment(
         expires_in_s=message.expires_in_ms / 1_000,
         is_retried=message.is_retried,
         rate_waste=message.rate_waste,
+        guards_items=message.guards_items,
     )
 
 

@@ -25,7 +25,7 @@ from tiflow.exec.ends import TaskEnd
 from tiflow.exec.linux import task_user
 from tiflow.exec.linux.procs import now
 from tiflow.exec.run.driver import Driver, Position, batch_variables, identity_variables
-from tiflow.exec.run.input_jobs import JobResults
+from tiflow.exec.run.input_jobs import text_of_item
 from tiflow.exec.run.pipes import OutputPipes
 from tiflow.exec.sandboxes.pool import clear
 from tiflow.exec.supervisor.protocol import (
@@ -38,8 +38,7 @@ from tiflow.exec.supervisor.protocol import (
 from tiflow.exec.worker.surroundings import streams, task_paths
 from tiflow.spec import placeholders
 from tiflow.spec.causes import Cause
-from tiflow.spec.data.items import item_text
-from tiflow.spec.failures import CannotRun, cut, stop_reason_for_task
+from tiflow.spec.failures import cut, stop_reason_for_task
 from tiflow.spec.model import ERROR_CHARS_MAX, Command, Result
 
 STOP_FILE_VARIABLE = "TIFLOW_STOP_FILE"  #: names the file that appears, with the reason, when a command is stopped
@@ -418,13 +417,14 @@ def expand_command(run: Run, variables: dict[str, str]) -> tuple[Command, dict[s
     spec = run.assignment.spec
     assert isinstance(spec.work, Command)
     try:
-        text = item_text(run.items[0], JobResults(run.assignment).value_of) if run.items else str(run.start)
-    except CannotRun as error:
-        raise InvalidCommand(str(error)) from None
-    except ValueError as error:
-        raise InvalidCommand(f"its item {error}") from None
-    try:
-        return placeholders.fill_command(spec.work, spec.env, variables, text, run.start, spec.scheduled)
+        values = placeholders.Values.of(spec, text_of_item(run, run.start), run.start)
+        placeholders.fill_outputs(
+            spec, run.start, lambda: values.item
+        )  # afterwards, the command's files would be lost
+        trusts = not run.assignment.guards_items
+        return placeholders.fill_command(
+            spec.work, spec.env, variables, values, spec.scheduled, trusts_whitespace=trusts
+        )
     except ValueError as error:
         raise InvalidCommand(str(error)) from None
 

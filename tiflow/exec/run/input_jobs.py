@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from tiflow.exec.agent.actions import Assignment
+from tiflow.exec.agent.actions import Assignment, Run
 from tiflow.python.encoding import result_for_command
-from tiflow.spec.data.items import JOB_RESULTS_BYTES_MAX
+from tiflow.spec.data.items import JOB_RESULTS_BYTES_MAX, item_text
 from tiflow.spec.failures import CannotRun
 from tiflow.spec.model import Blob
 
@@ -36,3 +36,15 @@ class JobResults:
             return Path(assignment.blob_dir, blob.sha256).read_bytes()
         except OSError as error:
             raise CannotRun(f"the result of a job in its item cannot be read: {error.strerror}") from None
+
+
+def text_of_item(run: Run, index: int) -> str:
+    """Return the text that replaces `{item}` for a task. Raises ValueError."""
+    try:
+        return (
+            item_text(run.items[index - run.start], JobResults(run.assignment).value_of) if run.items else str(index)
+        )
+    except CannotRun as error:
+        raise ValueError(str(error)) from None
+    except ValueError as error:
+        raise ValueError(f"its item {error}") from None

@@ -7,9 +7,11 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.index.job_index import JobIndex
+from tiflow.exec.run.input_jobs import text_of_item
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
 from tiflow.exec.supervisor.protocol import CollectOutputs
+from tiflow.spec.placeholders import fill_outputs
 
 COLLECT_S_MAX = 3.0  #: time to store the output files of a task that was stopped
 
@@ -43,7 +45,11 @@ class OutputCollector:
             return
         task = run.assignment
         target = layout.new_files(sandbox.path, index, task.attempt)
-        call = CollectOutputs(sandbox.work_dir, task.spec.outputs, target, task.start_in_copy)
+        try:
+            patterns = fill_outputs(task.spec, index, lambda: text_of_item(run, index))
+        except ValueError as error:
+            raise OSError(str(error)) from None
+        call = CollectOutputs(sandbox.work_dir, patterns, target, task.start_in_copy)
         limit = asyncio.timeout(COLLECT_S_MAX if run.slot in self._stopped else None)
         try:
             async with limit:

@@ -28,8 +28,9 @@ def _call(call: protocol.HelperCall) -> list[str]:
             if start is not None:
                 remove_tree(directory)
             return lines
-        case protocol.ReadItems(pattern, file):
-            return read_items(pattern, file, SEARCH_ITEMS_S_MAX, open_regular)
+        case protocol.ReadItems(pattern, file, has_rows):
+            items = read_items(pattern, file, SEARCH_ITEMS_S_MAX, open_regular, has_rows=has_rows)
+            return list(map(json.dumps, items) if has_rows else items)
         case protocol.CheckEnvironment(directory, for_python, obstacle):
             return env_entry.check(directory, for_python, obstacle)
 

@@ -136,6 +136,7 @@ class ReadItems(SupervisorMessage, frozen=True):
 
     pattern: str
     file: str
+    has_rows: bool = False  #: whether the file is a table. Each line of the reply is then a JSON object
 
 
 class CheckEnvironment(SupervisorMessage, frozen=True):

@@ -126,6 +126,7 @@ def template_of(task: TaskSpec, project: str, job_id: str = "") -> Template:
         is_notification=isinstance(shared.work, model.Python) and shared.work.function == WEBHOOK,
         project=project,
         process_key=_process_key(shared, project),
+        has_rows=shared.has_rows,
     )
     if not shared.is_attached:
         template = replace(template, app=app_of(shared, project))

@@ -126,7 +126,7 @@ class ScheduleService:
         reader = self._context.leader.items
         async with reader.permit(schedule.project):
             try:
-                items = await reader.read(schedule)
+                items = await reader.read(schedule, self._proposer.wall_ms())
             except Unavailable as error:
                 raise FailedPrecondition(f"schedule {request.name}: cannot read its items: {error}") from None
             receipt = await self._proposer.propose(due_runs.trigger, request.name, token, caller.name, items)

@@ -18,7 +18,7 @@ from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import items_slice
-from tiflow.spec.model import GRACE_MS, Attachment, Python, TaskSpec
+from tiflow.spec.model import GRACE_MS, Attachment, Command, Python, TaskSpec
 
 #: A key only finds a candidate, which is then compared. That is fast, because equal task specs share their fields.
 _encoded_specs = Cache[Hashable, EncodedTaskSpec](64 << 20)
@@ -82,6 +82,8 @@ def assignment_of(state: State, call: Call) -> tuple[pb.Assignment, EncodedTaskS
         origins=call.request.origins,
         is_whole_job=call is job and (call.kind is Kind.CALL or call.attempt == 1),
     )
+    if type(task.work) is Command:  # only jobs from before the upgrade was final have no author
+        message.guards_items = bool(call.request.author or job.request.author)
     if allocation.sharing_key and task.calls_per_worker > 1:
         message.worker = str(allocation.id)
         message.is_retried = _is_retried(state, call)

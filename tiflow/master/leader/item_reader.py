@@ -20,10 +20,11 @@ from tiflow.sched.plan import shared_users
 from tiflow.sched.plan.fit import unsuitable
 from tiflow.sched.state.options import CallOptions
 from tiflow.sched.state.schedules import Schedule
-from tiflow.spec import validate
+from tiflow.spec import cron, placeholders, validate
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import are_distinct, check_items, items_count
-from tiflow.spec.model import SPEC_BYTES_MAX, JobSpec, TaskSpec
+from tiflow.spec.data.sources import source_at
+from tiflow.spec.model import SPEC_BYTES_MAX, JobSpec, Millis, ScheduledTime, TaskSpec
 
 READ_TIMEOUT_S = 10.0
 EXECUTORS_MAX = 3  #: maximum number of executors that are asked for the items of a run
@@ -46,37 +47,40 @@ class ItemReader:
         async with self._permits_of.setdefault(project, asyncio.Semaphore(PROJECT_RUNS_MAX)), self._permits:
             yield
 
-    async def read(self, schedule: Schedule) -> Items:
-        """Return the items for a run that starts now.
+    async def read(self, schedule: Schedule, at_ms: Millis) -> Items:
+        """Return the items for a run that starts now, and has this scheduled time.
 
         Raises:
             Unavailable: No executor can read the items now.
             InvalidArgument: They are too large or damaged, or the job cannot have them.
         """
         spec = payloads.spec_of_request(self._term.state, schedule.request)
-        reply = await self._ask(schedule, spec.task)
+        task = replace(spec.task, items_glob=schedule.items_glob, items_file=schedule.items_file)
+        time = ScheduledTime(cron.iso_local(at_ms, schedule.timing.timezone), schedule.timing.timezone)
+        reply = await self._ask(schedule, task, *source_at(task, time))
         size = reply.ByteSize()
         if size > SPEC_BYTES_MAX:
             raise InvalidArgument(
                 f"items: must have at most {SPEC_BYTES_MAX} bytes, got {size}; use directories as items, or split "
                 "the job"
             )
-        return await offload(lambda: _checked_items(schedule, spec, tuple(reply.items)))
+        items = await offload(lambda: _checked_items(schedule, spec, tuple(reply.items)))
+        return replace(items, at_ms=at_ms) if placeholders.has_time(task.items_from) else items
 
-    async def _ask(self, schedule: Schedule, task: TaskSpec) -> pb.ReadItemsReply:
+    async def _ask(self, schedule: Schedule, task: TaskSpec, glob: str, file: str) -> pb.ReadItemsReply:
         executors = (self._term.state.executors.get(uid) for uid in self._term.sessions)
         alive = [one for one in executors if one and one.is_alive]
         options = CallOptions(selectors=task.selectors)  # reading needs none of the job's resources
         fitting = [one for one in alive if unsuitable(one, schedule.project, options) is None]
-        source = schedule.items_glob or schedule.items_file
-        reason = f"cannot read {source}: no executor that the job may run on is connected"
+        reason = f"cannot read {glob or file}: no executor that the job may run on is connected"
         if fitting:
             reason += "; start one with --sandbox-user"
         exposures, project, author = self._term.exposures, schedule.project, schedule.request.author
         fitting = [one for one in fitting if not shared_users.obstacle(one, exposures.get(one.uid), project, author)]
         request = pb.ReadItemsRequest(
-            glob=schedule.items_glob,
-            file=schedule.items_file,
+            glob=glob,
+            file=file,
+            has_rows=task.has_rows,
             project=schedule.project,
             project_uid=project_uid(self._term.state, schedule.project),
         )

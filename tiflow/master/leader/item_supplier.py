@@ -8,7 +8,7 @@ import structlog
 from tiflow.errors import Rejected, TiflowError, Unavailable
 from tiflow.master.executors.term import Term
 from tiflow.master.leader.item_reader import ItemReader
-from tiflow.sched.actions.schedules.due_runs import supply_items
+from tiflow.sched.actions.schedules.due_runs import supply_items, time_of_wanted_items
 from tiflow.sched.actions.schedules.runs import Items
 from tiflow.sched.machine import Applied
 from tiflow.sched.state.schedules import Schedule
@@ -77,7 +77,7 @@ class ItemSupplier:
 
     async def _read(self, schedule: Schedule, give_up_s: float) -> Items | None:
         try:
-            return await self._reader.read(schedule)
+            return await self._reader.read(schedule, time_of_wanted_items(self._term.state, schedule))
         except Unavailable as error:
             if asyncio.get_running_loop().time() < give_up_s:
                 return None

@@ -19,7 +19,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec.data.items import JOB_RESULTS_BYTES_MAX
 from tiflow.spec.model import ATTACHMENTS_MAX, TASKS_PER_JOB_MAX, Attachment, Blob, Command, InputJob, TaskSpec
 from tiflow.spec.names import bare
-from tiflow.spec.placeholders import count_items
+from tiflow.spec.placeholders import has_item, templates_of
 
 SENT_BYTES_MAX = 1 << 20  #: of the results in one assignment; the worker reads any further results itself
 _NONE = msgpack.encode(None)
@@ -56,10 +56,9 @@ def _source_of(uid: int, job: Call | None) -> InputSource:
 def check_command_has_results(state: State, job: Call) -> None:
     """Raise InvalidArgument if a new command lacks the copy of a result. Unlike a worker, it cannot read the job."""
     task = task_spec_of(state, job)
-    work = task.work
-    if not isinstance(work, Command):
+    if not isinstance(task.work, Command):
         return
-    if not any(map(count_items, (*work.argv, work.cwd, work.stdin, *task.env.values()))):
+    if not any(map(has_item, templates_of(task))):
         return  # the command only waits for the jobs
     for row in inputs_of(state, job.uid):
         if row.has_items:

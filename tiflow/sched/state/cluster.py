@@ -127,6 +127,7 @@ class Template(Record, frozen=True):
     #: Whether it is a deployed function that does not ask for its scheduled time, so that all its runs are alike.
     ignores_time: bool = False
     author: Annotated[str, Since(5)] = ""  #: see `Release`. Anyone may send the code of a script, so it has ""
+    has_rows: Annotated[bool, Since(5)] = False  #: repeats a field of `payload`, whose format the leader cannot check
 
 
 class Release(Record, frozen=True):

@@ -1,4 +1,4 @@
-"""Reads the items of a job from the file names that match a pattern, or from the lines of a file.
+"""Reads the items of a job from the file names that match a pattern, or from the lines or rows of a file.
 
 The client reads them when it submits a job. For a schedule, an executor reads them at each run.
 """
@@ -8,19 +8,23 @@ import math
 import os
 import re
 import sysconfig
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import takewhile
 from time import monotonic
+from typing import Any
 
 from msgspec.structs import replace
 
 from tiflow.base.paths import with_slashes
+from tiflow.base.user_text import decode_text
 from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.limit_option import with_item_keys
-from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, JobSpec, TaskSpec
+from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, JobSpec, ScheduledTime, TaskSpec
 
 CHARS_MAX = 512 << 20  #: total length of the items that a client reads
+_ESCAPED = re.compile(r"\[([^\]!])\]")
 
 
 def read_items(
@@ -29,8 +33,10 @@ def read_items(
     limit_s: float = math.inf,
     opener: Callable[[str, int], int] | None = None,
     chars_max: int = SPEC_BYTES_MAX,
-) -> list[str]:
-    """Return the sorted names of the files that match `pattern` or, if that is "", the non-blank lines of `file`.
+    *,
+    has_rows: bool = False,
+) -> Iterable[Any]:
+    """Return the sorted names of the files that match `pattern` or, if that is "", the lines or rows of `file`.
 
     Both are absolute paths. Raises InvalidArgument if the file cannot be read, or the search takes over `limit_s`.
     """
@@ -46,17 +52,33 @@ def read_items(
                     "a pattern that does not match it"
                 )
         return sorted(names)
+    name = f"items-{'table' if has_rows else 'file'} = {file}"
     try:
-        with open(file, encoding="utf-8-sig", opener=opener) as source:
-            text = source.read(chars_max + 1)
+        with open(file, "rb", opener=opener) as source:
+            data = source.read(chars_max + 1)
     except OSError as error:
-        raise InvalidArgument(
-            f"items-file = {file}: cannot be read ({error.strerror}); specify an existing file"
-        ) from None
-    except UnicodeDecodeError:
-        raise InvalidArgument(f"items-file = {file}: is not UTF-8 text") from None
-    _check_size(len(text), chars_max, f"items-file = {file}")
-    return lines(text)
+        raise InvalidArgument(f"{name}: cannot be read ({error.strerror}); specify an existing file") from None
+    _check_size(len(data), chars_max, name)
+    return items_in(data, name, has_rows=has_rows)
+
+
+def items_in(data: bytes, name: str, *, has_rows: bool) -> Iterable[Any]:
+    """Return the lines of a list, or the rows of a table. Raises InvalidArgument, also during the iteration."""
+    text = decode_text(data, name)
+    if has_rows:
+        from tiflow.spec.data.tables import rows  # most programs read no table
+
+        return rows(text, name)
+    lines = re.split("[\r\n]", text)  # `splitlines` would also split at form feeds and Unicode separators
+    return [line for line in map(str.strip, lines) if line.strip(',;"\t \xa0')]  # an empty row may be ;; or ""
+
+
+def source_at(task: TaskSpec, scheduled: ScheduledTime | None) -> tuple[str, str]:
+    """Return the pattern and the file of a task's items, for the time of a run. Raises InvalidArgument."""
+    try:
+        return placeholders.fill_time(task.items_glob, scheduled), placeholders.fill_time(task.items_file, scheduled)
+    except ValueError as error:
+        raise InvalidArgument(f"{task.items_from}: {error}") from None
 
 
 def _matches(pattern: str, limit_s: float) -> Iterator[str]:
@@ -66,7 +88,9 @@ def _matches(pattern: str, limit_s: float) -> Iterator[str]:
     """
     until_s = monotonic() + limit_s
     drive, below = os.path.splitdrive(with_slashes(pattern.replace(STDLIB, sysconfig.get_path("stdlib"))))
-    pending = [("", re.split("/+", below))]
+    parts = re.split("/+", below)
+    _check_directory(pattern, drive, parts)
+    pending = [("", parts)]
     while pending:
         if monotonic() > until_s:
             raise InvalidArgument(
@@ -88,17 +112,24 @@ def _matches(pattern: str, limit_s: float) -> Iterator[str]:
             yield from (directory + name for name in glob.iglob(part, root_dir=directory or None))
 
 
+def _check_directory(pattern: str, drive: str, parts: list[str]) -> None:
+    """Raise InvalidArgument unless the directory in which a search begins can be read. It may not be mounted."""
+    fixed = takewhile(lambda part: not glob.has_magic(_ESCAPED.sub("", part)), parts[:-1])
+    directory = drive + "".join(_ESCAPED.sub(r"\1", part) + "/" for part in fixed)
+    try:
+        os.scandir(directory or ".").close()
+    except OSError as error:
+        raise InvalidArgument(
+            f"items-glob = {pattern}: the directory {directory} cannot be read ({error.strerror}); create or mount it"
+        ) from None
+
+
 def _check_size(chars: int, chars_max: int, key: str) -> None:
     """Raise InvalidArgument if the items are too large for a job: a pattern may match all files of a disk."""
     if chars > chars_max:
         raise InvalidArgument(
             f"{key}: must have at most {chars_max} characters; use directories as items, or split the list"
         )
-
-
-def lines(text: str) -> list[str]:
-    """Return the non-blank lines. `splitlines` would also split at form feeds and Unicode separators."""
-    return [line for line in re.split("[\r\n]", text) if line.strip()]
 
 
 def with_items(spec: JobSpec) -> JobSpec:
@@ -109,19 +140,20 @@ def with_items(spec: JobSpec) -> JobSpec:
 
 
 def _with_items(task: TaskSpec) -> TaskSpec:
-    names = read_items(task.items_glob, task.items_file, chars_max=CHARS_MAX)
-    items = items_encode(_as_sent(names, task.files) if task.items_glob and task.files else names)
+    found = read_items(*source_at(task, task.scheduled), chars_max=CHARS_MAX, has_rows=task.has_rows)
+    items = items_encode(_as_sent(found, task.files) if task.items_glob and task.files else found)
     return with_item_keys(replace(task, count=items_count(items), items=items, items_glob="", items_file=""))
 
 
-def _as_sent(paths: list[str], files: Files) -> list[str]:
+def _as_sent(paths: Iterable[str], files: Files) -> Iterable[str]:
     """Return the relative names under which tasks find their copies of files. Other paths stay absolute."""
     if not files.has_directory:
         return paths
     base, top = os.path.join(files.base, ""), os.path.join(files.working_dir or files.base, "")
-    if any(map(placeholders.count_items, files.inputs)):
+    if any(map(placeholders.has_item, files.inputs)):
         top = base
     start = base if base.startswith(top) else top
-    return [
+    names = (
         with_slashes(os.path.relpath(one, start)) if os.path.normpath(one).startswith(top) else one for one in paths
-    ]
+    )
+    return [f"./{name}" if name.startswith("-") else name for name in names]  # a command would take it for an option

@@ -169,9 +169,7 @@ async def start_tree(call: RouteRequest, tree: dict[str, Any], name: str, *, dry
     """Start the job that `tree` describes with the keys of a job file. Error messages refer to `tree` as `name`."""
     spec = wire.job_to_send(await _spec(call, tree, name))
     if spec.task.items_from:
-        raise InvalidArgument(
-            "items: only schedules can have items-glob or items-file here; send the items as a list"
-        )
+        raise InvalidArgument("items: only schedules can read their items from files here; send the items as a list")
     if dry_run:
         id = spec.id or new_id(id_prefix(name_of_job(spec)), SystemRandom(), SystemClock().now_ms())
         return await call.ask(CheckJob(replace(spec, id=id)))

@@ -63,6 +63,18 @@ async def test_an_item_does_not_become_code_of_a_script(start, leader, tmp_path)
         assert "would be split or run as code" in leader.ends()[1, index].error
 
 
+async def test_a_stored_command_may_have_any_item_in_a_text_with_spaces(start, leader):
+    executor = await start(leader)
+    items = msgpack.encode(["Jane Doe"])
+
+    leader.assign(command(1, "echo", "Dear {item}", items=items))
+    leader.assign(command(2, "echo", "Dear {item}", items=items, guards_items=True))
+    await leader.until(lambda: len(leader.ends()) == 2)
+
+    assert executor.logs(1)["0.1.out"] == "Dear Jane Doe\n"
+    assert "would be split or run as code" in leader.ends()[2, 0].error
+
+
 async def test_the_error_of_a_command_says_why_it_did_not_run_or_was_killed(start, leader, tmp_path: Path):
     await start(leader)
     (tmp_path / "windows").write_bytes(b"#!/bin/sh\r\n")

@@ -21,7 +21,10 @@ def test_patterns_match_as_in_the_standard_library(tmp_path: Path):
     for parts in product(["a", "*", "**", ".*", "[[]c]"], ["a", "?", "**"], ["", "/", "/*", "/**", "/**/a", "/none"]):
         pattern = "{}/{}/{}{}".format(glob.escape(str(tmp_path)), *parts)
         wanted = {name for name in glob.glob(pattern, recursive=True) if os.path.lexists(name)}
-        assert read_items(pattern, "") == sorted(wanted), pattern
+        try:
+            assert read_items(pattern, "") == sorted(wanted), pattern
+        except InvalidArgument as error:  # the directory in which the search begins is missing
+            assert not wanted, error  # noqa: PT017
 
 
 def test_a_search_that_finds_nothing_ends_at_its_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

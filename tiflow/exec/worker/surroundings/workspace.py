@@ -11,7 +11,9 @@ from tiflow.exec.worker.surroundings.resources import WorkDirectory
 from tiflow.exec.worker.surroundings.sent_directory import SentDirectory
 from tiflow.exec.worker.surroundings.shared_directory import SharedDirectory
 from tiflow.exec.worker.surroundings.unfinished import OpenFiles
+from tiflow.spec.data.items import item_text
 from tiflow.spec.model import TaskSpec
+from tiflow.spec.placeholders import fill_outputs
 
 
 class CannotCopyFiles(Exception):
@@ -75,7 +77,13 @@ class Workspace:
         spec = batch.spec
         kept = layout.new_files(self._settings.sandbox, index, batch.attempt)
         start, spared = (self.sent.start, self.sent.spared) if self.sent else (None, set())
-        return output_files.collect(self._settings.work_dir, spec.outputs, kept, start, spared, spec.is_attached)
+        try:
+            patterns = fill_outputs(
+                spec, index, lambda: item_text(batch.items[index - batch.start]) if batch.items else str(index)
+            )
+        except ValueError as error:
+            raise OSError(str(error)) from None
+        return output_files.collect(self._settings.work_dir, patterns, kept, start, spared, spec.is_attached)
 
     def after_shared_calls(self) -> None:
         """Clean up after the last of the calls that have run side by side."""

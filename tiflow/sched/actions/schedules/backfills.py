@@ -152,7 +152,7 @@ def start_next_run(state: State, name: str, items: Items | None = None) -> None:
     at_ms = backfill.pending[0][0]
     if backfill.only and history.state_at(schedule, at_ms) in ("succeeded", "unfinished"):
         backfill = replace(_without_first_time(schedule, backfill), total=backfill.total - 1)
-    elif schedule.reads_items and items is None:
+    elif schedule.reads_items and not (items and items.suit(at_ms)):
         state.schedules.put(replace(schedule, wants_items=True))
         return
     else:

@@ -28,7 +28,7 @@ _UNKNOWN_ZONE = Outcome(Code.UNKNOWN_ZONE)
 def fire(state: State, name: str, items: Items | None = None) -> None:
     """Start or skip the run of a schedule that is due, and let the schedule wait for its next time."""
     schedule, wall_ms = state.schedules[name], state.clock.wall_ms
-    timing, at_ms = schedule.timing, schedule.next_at_ms
+    timing = schedule.timing
     if not cron.knows_zone(timing.timezone) and schedule.last_firing.refusal != _UNKNOWN_ZONE:
         _report_unknown_zone(state, schedule)
         return
@@ -37,11 +37,8 @@ def fire(state: State, name: str, items: Items | None = None) -> None:
         state.schedules.put(planned(state, schedule, wall_ms))
         return
 
-    is_missed = wall_ms - at_ms > MISSED_AFTER_MS
-    if is_missed and timing.missed == "run-once":
-        at_ms = cron.last_fire_ms(timing.cron, timing.timezone, wall_ms) or at_ms
-        is_missed = False
-    due_ms = schedule.next_at_ms
+    due_ms, at_ms = schedule.next_at_ms, _time_to_run(schedule, wall_ms)
+    is_missed = wall_ms - due_ms > MISSED_AFTER_MS and timing.missed != "run-once"
     has_gap = is_missed or (due_ms < at_ms and not _ignores_time(state, schedule))
     if has_gap and state.is_upgraded and history.state_at(schedule, due_ms) == "missing":
         until_ms = wall_ms - MISSED_AFTER_MS if is_missed else at_ms - 1
@@ -51,11 +48,19 @@ def fire(state: State, name: str, items: Items | None = None) -> None:
 
     if history.state_at(schedule, at_ms) == "missing":  # otherwise the time had its run before the clock was set back
         refusal = Outcome(Code.MISSED) if is_missed else _refusal_by_queue(state, schedule)
-        if refusal is None and schedule.reads_items and items is None:
+        if refusal is None and schedule.reads_items and not (items and items.suit(at_ms)):
             state.schedules.put(replace(schedule, wants_items=True))
             return
         _handle_time(state, schedule, at_ms, refusal, items)
     state.schedules.put(planned(state, state.schedules[name], max(at_ms, wall_ms - MISSED_AFTER_MS)))
+
+
+def _time_to_run(schedule: Schedule, wall_ms: Millis) -> Millis:
+    """Return the time of a regular run that is due. After an outage, that may be the last of the missed times."""
+    timing = schedule.timing
+    if wall_ms - schedule.next_at_ms > MISSED_AFTER_MS and timing.missed == "run-once":
+        return cron.last_fire_ms(timing.cron, timing.timezone, wall_ms) or schedule.next_at_ms
+    return schedule.next_at_ms
 
 
 def _handle_time(
@@ -224,6 +229,14 @@ def _options_of(state: State, request: CallRequest) -> CallOptions:
 # ---- what the leader and users ask for
 
 
+def time_of_wanted_items(state: State, schedule: Schedule) -> Millis:
+    """Return the time of the run to which `supply_items` would give items now."""
+    backfill, wall_ms = state.backfills.get(schedule.name), state.clock.wall_ms
+    if backfill is not None and backfill.pending and not 0 < schedule.next_at_ms <= wall_ms:
+        return backfill.pending[0][0]
+    return _time_to_run(schedule, wall_ms)
+
+
 def supply_items(state: State, name: str, token: str, items: Items) -> None:
     """Start the run that waits for the items of its schedule to be read, unless the schedule's token has changed."""
     schedule = state.schedules.get(name)
@@ -254,7 +267,8 @@ def trigger(
         raise FailedPrecondition(f"schedule {name} was changed in the meantime; run the command again")
     if items is not None and items.error:
         raise FailedPrecondition(f"schedule {name}: cannot read its items: {items.error}")
-    time = replace(runs.scheduled_time(state, schedule, state.clock.wall_ms), at_ms=0, until_ms=0)
+    at_ms = (items and items.at_ms) or state.clock.wall_ms
+    time = replace(runs.scheduled_time(state, schedule, at_ms), at_ms=0, until_ms=0)
     receipt = jobs.start(state, replace(runs.request_of(schedule, time, items), by=by), token)
     if token.is_idempotency_key:
         receipts = (*schedule.receipts, receipt)[-RECEIPTS_KEPT:]

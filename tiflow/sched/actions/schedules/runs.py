@@ -32,6 +32,10 @@ class Items(Struct, frozen=True):
     limit_keys: bytes = b""
     blobs: tuple[Blob, ...] = ()
     error: str = ""  #: the reader's error, if it could not read the items
+    at_ms: Millis = 0  #: the time of the run that may have them, if their source depends on it; otherwise 0
+
+    def suit(self, at_ms: Millis) -> bool:
+        return self.at_ms in (0, at_ms)
 
 
 # ---- new runs

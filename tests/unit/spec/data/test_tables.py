@@ -1,0 +1,100 @@
+"""A list or a table gives the same tasks however it was saved, or an error that names the cause."""
+
+import csv
+import io
+import random
+
+import pytest
+
+from tiflow.errors import InvalidArgument
+from tiflow.spec.data.sources import items_in
+
+ENCODINGS = ["utf-8", "utf-8-sig", "utf-16"]
+LINE_ENDS = ["\n", "\r\n", "\r"]
+CELLS = ["007", "2,50", "1.5", "Müller", "Doe, Jane", "a; b", 'a 3" disk', "two\nlines", "", "=A1", "-n", "x\ty"]
+
+
+def rows(text: str) -> list[dict[str, str]]:
+    return list(items_in(text.encode(), "orders.csv", has_rows=True))
+
+
+def saved(dice: random.Random, header: list[str], body: list[list[str]]) -> bytes:
+    """Write a table as a spreadsheet or a person would."""
+    left, right = dice.choice([(0, 0), (0, 0), (1, 0), (0, 2)])
+    spell = dice.choice([str, str.upper, str.title, lambda name: f" {name.replace('_', ' ')} "])
+    table = [list(map(spell, header)), *body]
+    if dice.random() < 0.4:
+        table.insert(0, [dice.choice(["Orders", "Orders, March 2027", "Export; final"]), *[""] * (len(header) - 1)])
+    for _ in range(dice.randrange(3)):
+        table.insert(dice.randint(0, len(table)), dice.choice([[], [""] * len(header)]))
+    text, separator, end = io.StringIO(), dice.choice(",;\t"), dice.choice(LINE_ENDS)
+    quoting = dice.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+    writer = csv.writer(text, delimiter=separator, lineterminator="\r\n", quoting=quoting)
+    writer.writerows(row and [*[""] * left, *row, *[""] * right] for row in table)
+    declared = f"sep={separator}{end}" * (dice.random() < 0.1)
+    lines = text.getvalue().replace("\r\n", end)
+    return (declared + dice.choice([lines, lines.removesuffix(end)])).encode(dice.choice(ENCODINGS))
+
+
+def test_each_way_to_save_a_table_gives_the_same_rows_or_a_clear_error():
+    dice, refused = random.Random(1), 0
+    for _ in range(3_000):
+        header = ["order_id", "first_name", "price", "höhe"][: dice.randint(2, 4)]
+        body = [[f"A-{n}", *dice.choices(CELLS, k=len(header) - 1)] for n in range(dice.choice([1, 2, 5, 120]))]
+        data = saved(dice, header, body)
+        try:
+            found = list(items_in(data, "orders.csv", has_rows=True))
+        except InvalidArgument as error:
+            refused += 1
+            assert "orders.csv: its columns may be separated by" in str(error), data[:300]  # noqa: PT017
+        else:
+            assert found == [dict(zip(header, row, strict=True)) for row in body], data[:300]
+    assert refused < 30
+
+
+def test_each_way_to_save_a_list_gives_the_same_lines():
+    dice, ids = random.Random(1), ["A-1", "Müller, Jan", "a;b", "007"]
+    for _ in range(300):
+        lines = [dice.choice(["", " ", "\t"]) + id + dice.choice(["", " ", "\xa0"]) for id in ids]
+        for _ in range(dice.randrange(4)):
+            lines.insert(dice.randint(0, len(lines)), dice.choice(["", " ", ";;", ",", '""', '"";""', "\t"]))
+        data = dice.choice(LINE_ENDS).join(lines).encode(dice.choice(ENCODINGS))
+
+        assert items_in(data, "ids.txt", has_rows=False) == ids
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("id\n1\n\n2\n", [{"id": "1"}, {"id": "2"}]),
+        ("id;;\n1;;\n", [{"id": "1"}]),
+        ('name\n"Doe, Jane"\n', [{"name": "Doe, Jane"}]),
+        ('Orders\n\nid, name\n1, "Doe, Jane"\n', [{"id": "1", "name": "Doe, Jane"}]),
+        ("Orders, March\nid;price\n1;2,50\n", [{"id": "1", "price": "2,50"}]),
+        ("sep=;\nid;price, EUR\n1;2,50\n", [{"id": "1", "price,_eur": "2,50"}]),
+        ("id,name\n", []),
+    ],
+)
+def test_a_typed_table(text: str, expected: list[dict[str, str]]):
+    assert rows(text) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("\n;;\n", "has no header"),
+        ("1,2\n3,4\n", "does not look like a header"),
+        ("price\n2,50\n3,10\n", "does not look like a header"),
+        (",name\n0,Anna\n1,Ben\n", "does not look like a header"),
+        (",id,name\n0,7,Anna\n", "line 2 has a value in column 1, which has no name"),
+        ("id;price, EUR\n1;2,50\n", "may be separated by commas or by semicolons"),
+        ("id,name\n1,Anna\n2,Doe, Jane\n", "line 3 has a value in column 3"),
+        ("id;price\n1;2,50\n2;3,10;x\n", "line 3 has a value in column 3"),
+        ("id,name\n1,Anna\n2\n", "line 3 has only 1 of 2 cells"),
+        ('id,name\n1,Anna\n2,"Ben\n3,Eva\n', "check its quotes"),
+        ("Order ID,order_id\n1,2\n", "two columns have the name order_id"),
+    ],
+)
+def test_an_unclear_table_is_refused(text: str, cause: str):
+    with pytest.raises(InvalidArgument, match=f"^orders.csv: .*{cause}"):
+        rows(text)
