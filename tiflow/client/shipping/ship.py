@@ -14,7 +14,7 @@ from tiflow.spec.data.items import paginate
 from tiflow.spec.follow_ups import changed
 from tiflow.spec.model import INLINE_BYTES_MAX, Attachment, Command, JobSpec, Python, TaskSpec
 from tiflow.spec.packages import files_of
-from tiflow.spec.validate import check_task_spec
+from tiflow.spec.validate import check_task_spec, check_tasks
 
 
 def ship_job(spec: JobSpec, upload: Upload) -> JobSpec:
@@ -47,6 +47,8 @@ def ship(task: TaskSpec, upload: Upload) -> TaskSpec:
     if task.files is not None:
         from tiflow.client.shipping.sent_files import ship_files  # imported late: most jobs do not need it
 
+        if task.has_rows:  # the names of files may come from a column that does not exist
+            check_tasks(task)
         task = ship_files(task, upload)
     return with_pages(with_paths_of_executors(_with_packages(task, upload)), upload)
 

@@ -5,7 +5,7 @@ import io
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain, islice, pairwise
+from itertools import chain, compress, islice, pairwise, repeat, zip_longest
 from typing import Any
 
 from tiflow.errors import InvalidArgument
@@ -13,18 +13,34 @@ from tiflow.spec.placeholders import column_key
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs"}
 SAMPLE_ROWS = 100  #: the rows in which the separator and the header are found
-_CHUNK_CHARS = 1 << 20
+_CHUNK_CHARS, _BLOCK_ROWS = 1 << 20, 256
 _BLANKS = ",;\t \xa0\n"  #: an empty row has nothing else, whichever separator splits it
 _is_number = re.compile(r"[-+]?[\d.,]+").fullmatch
 
 
 def rows(text: str, name: str) -> Iterator[dict[str, str]]:
     """Yield the rows below the header, by the keys of their columns. Raises InvalidArgument, which names `name`."""
+    return chain.from_iterable(_blocks(text, name))
+
+
+def _blocks(text: str, name: str) -> Iterator[Iterator[dict[str, str]]]:
+    """Yield many rows at a time, so that a regular row costs no Python instruction."""
+    declared = re.match(r'"?sep=([^\r\n"])"?(\r\n?|\n)', text)  # Excel's way to name the separator
+    text = text[declared.end() :] if declared else text
     try:
-        if declared := re.match(r'"?sep=([^\r\n"])"?[\r\n]', text):  # Excel's way to name the separator
-            yield from _rows("\n" + text[declared.end() :].removeprefix("\n"), declared[1])
-        else:
-            yield from _rows(text, _separator(text))
+        separator = declared[1] if declared else _separator(text)
+        titles, keys = _header(_sample(text, separator))
+        reader = _reader(text, separator, strict=True)
+        done = next(islice((number for number, row in enumerate(reader, 1) if _is_filled(row)), titles, None))
+        named = list(filter(None, keys))
+        while block := list(islice(reader, _BLOCK_ROWS)):
+            first, done = done + 1, done + len(block)
+            if len(named) == 1 or named != keys or set(map(len, block)) != {len(keys)}:
+                block = [_cells(row, keys, number) for number, row in enumerate(block, first) if _is_filled(row)]
+            stripped = zip(*(map(str.strip, column) for column in zip(*block, strict=True)), strict=True)
+            yield map(dict, map(zip, repeat(named), filter(any, stripped)))
+    except csv.Error as error:
+        raise InvalidArgument(f"{name}: line {reader.line_num} cannot be read ({error}); check its quotes") from None
     except ValueError as error:
         raise InvalidArgument(f"{name}: {error}") from None
 
@@ -41,15 +57,18 @@ def _reader(text: str, separator: str, *, strict: bool = False) -> Any:
     return csv.reader(_lines(text), delimiter=separator, skipinitialspace=True, strict=strict)
 
 
-def _filled(reader: Iterator[list[str]]) -> Iterator[list[str]]:
-    return (row for row in reader if "".join(row).strip(_BLANKS))
+def _is_filled(row: list[str]) -> bool:
+    return bool("".join(row).strip(_BLANKS))
 
 
 def _sample(text: str, separator: str) -> list[list[str]]:
     """Return the first rows that are not empty."""
     found: list[list[str]] = []
-    with suppress(csv.Error):  # the separator may be the wrong one, and `_rows` reports real errors
-        found.extend([cell.strip() for cell in row] for row in islice(_filled(_reader(text, separator)), SAMPLE_ROWS))
+    with suppress(csv.Error):  # the separator may be the wrong one, and `_blocks` reports real errors
+        found.extend(
+            [cell.strip() for cell in row]
+            for row in islice(filter(_is_filled, _reader(text, separator)), SAMPLE_ROWS)
+        )
     return found
 
 
@@ -72,6 +91,8 @@ def _separator(text: str) -> str:
 
 def _header(sample: list[list[str]]) -> tuple[int, list[str]]:
     """Return the number of titles above the header, and the key of each column. An unnamed column has the key ""."""
+    if not sample:
+        raise ValueError("has no header; its first row must name the columns")
     titles = next((at for at, row in enumerate(sample) if len(row) - row.count("") > 1), 0)
     header = sample[titles]
     named = [cell for cell in header if cell]
@@ -89,29 +110,14 @@ def _header(sample: list[list[str]]) -> tuple[int, list[str]]:
     return titles, keys
 
 
-def _rows(text: str, separator: str) -> Iterator[dict[str, str]]:
-    reader, sample = _reader(text, separator, strict=True), _sample(text, separator)
-    if not sample:
-        raise ValueError("has no header; its first row must name the columns")
-    titles, keys = _header(sample)
-    width, unnamed = len(keys), [at for at, key in enumerate(keys) if not key]
-    try:
-        for row in islice(_filled(reader), titles + 1, None):
-            values = dict(zip(keys, map(str.strip, row), strict=False))
-            if len(row) != width or unnamed:
-                _check_cells(row, width, unnamed, reader.line_num)
-                values.pop("", None)
-            yield values
-    except csv.Error as error:
-        raise ValueError(f"line {reader.line_num} cannot be read ({error}); check its quotes") from None
-
-
-def _check_cells(row: list[str], width: int, unnamed: list[int], line: int) -> None:
-    if len(row) < width:
-        raise ValueError(f"line {line} has only {len(row)} of {width} cells; add the missing separators")
-    for at in (*unnamed, *range(width, len(row))):
-        if row[at].strip():
+def _cells(row: list[str], keys: list[str], number: int) -> list[str]:
+    """Return the cells in the columns that have a name. Raises ValueError if that would lose or invent a value."""
+    if len(row) < len(keys):
+        raise ValueError(f"row {number} has only {len(row)} of {len(keys)} cells; add the missing separators")
+    for column, (cell, key) in enumerate(zip_longest(row, keys), 1):
+        if not key and cell.strip():
             raise ValueError(
-                f"line {line} has a value in column {at + 1}, which has no name; name each column in the first row, "
+                f"row {number} has a value in column {column}, which has no name; name each column in the header, "
                 "and quote the cells that contain a separator"
             )
+    return list(compress(row, keys))
