@@ -39,7 +39,7 @@ class Reads(Workload):
 
     def run(self, id: str, rng: random.Random) -> None:
         size = rng.choice((0, 0, 30_000))
-        job = self.call(id, "padded", rng.choice((0.0, 0.05, 0.4)), size, priority=10)
+        job = self.call(id, "padded", rng.choice((0.0, 0.05, 0.4)), size, priority=90)
         answers = [("start", "accepted"), *self._ask_each(id, rng)]
         result = self.result(job)
         expect(len(self.value(result)), size)
