@@ -1,7 +1,9 @@
 """Reads the file `.env` of an app."""
 
+from io import StringIO
 from pathlib import Path
 
+from tiflow.base.user_text import read_text
 from tiflow.errors import InvalidArgument
 
 ENV_FILE = ".env"
@@ -17,14 +19,14 @@ def read_env_file(directory: Path) -> dict[str, str]:
     from dotenv import dotenv_values
 
     try:
-        values = dotenv_values(path, encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        raise InvalidArgument(f"{path}: cannot be read ({error}); make it a readable file in UTF-8") from None
+        values = dotenv_values(stream=StringIO(read_text(path)))
+    except OSError as error:
+        raise InvalidArgument(f"{path}: cannot be read ({error.strerror}); make it readable") from None
     variables = {}
     for name, value in values.items():
         if value is None or name.startswith("TIFLOW_"):
             continue
-        if "=" in name or "\0" in name + value:
+        if "=" in name:
             raise InvalidArgument(f"{path}: {name!r} cannot be an environment variable; correct it, or remove it")
         variables[name] = value
     return variables

@@ -3,7 +3,6 @@
 import re
 import tomllib
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any, TypeAlias, get_args
 
 import msgspec
@@ -11,35 +10,52 @@ from msgspec import Struct
 
 from tiflow.base.suggestions import suggest
 from tiflow.base.text import show
+from tiflow.base.user_text import read_text
 from tiflow.errors import InvalidArgument
 
 Where: TypeAlias = Callable[[str], str]  #: maps a key to its name in errors: `--addr` or `conf/master.toml: addr`
+BACKSLASH = "in double quotes, a backslash begins an escape; write a Windows path with forward slashes"
+_is_path_key = re.compile(r"(.*-)?(file|dir|path|glob|table|cwd|inputs|outputs|packages)").fullmatch
 
 
 def read_toml(path: str, key: str) -> dict[str, Any]:
     """Read a TOML file. Raises InvalidArgument if it cannot be read or is not TOML."""
     try:
-        return tomllib.loads(Path(path).read_text(encoding="utf-8-sig"))
+        return parse_toml(read_text(path), path)
     except OSError as error:
         raise InvalidArgument(
             f"{key} = {path}: cannot be read ({error.strerror}); specify an existing file"
         ) from None
-    except UnicodeDecodeError:
-        raise InvalidArgument(f"{path}: is not UTF-8 text; write it as TOML") from None
-    except tomllib.TOMLDecodeError as error:
-        raise InvalidArgument(f"{path}: is not TOML: {error}; strings need quotes, and tables a [name]") from None
+
+
+def parse_toml(text: str, name: str) -> dict[str, Any]:
+    """Raises InvalidArgument."""
+    try:
+        return tomllib.loads(text)
+    except ValueError as error:
+        is_escape = re.match("Unescaped|Escaped|Invalid hex", str(error))
+        remedy = BACKSLASH if is_escape else "strings need quotes, and tables a [name]"
+        raise InvalidArgument(f"{name}: is not TOML: {error}; {remedy}") from None
 
 
 def check_keys(tree: Mapping[str, Any], kind: type[Struct], path: str, prefix: str = "") -> None:
-    """Raise InvalidArgument for a key that `kind` does not have, and suggest a similar one."""
+    """Raise InvalidArgument for a key that `kind` does not have, and for a path that escapes have garbled."""
     known = {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
     for key, value in tree.items():
         if key not in known:
             remedy = suggest(key, known, "remove it; the known keys are", prefix)
             raise InvalidArgument(f"{path}: unknown key {prefix}{key} = {show(value)}; {remedy}")
+        check_path(key, value, f"{path}: {prefix}")
         for inner in (known[key], *get_args(known[key])):  # the type itself, or the members of a union with None
             if isinstance(value, dict) and isinstance(inner, type) and issubclass(inner, Struct):
                 check_keys(value, inner, path, f"{prefix}{key}.")
+
+
+def check_path(key: str, value: Any, prefix: str) -> None:
+    r"""Refuse a path such as "C:\temp\new", which is valid TOML. In other values, a tab or a newline may be meant."""
+    for one in value if isinstance(value, list) else [value]:
+        if _is_path_key(key) and isinstance(one, str) and re.search("[\b\t\n\f\r]", one):
+            raise InvalidArgument(f"{prefix}{key} = {show(one)}: has a control character; {BACKSLASH}")
 
 
 def type_error(error: msgspec.ValidationError, tree: Any, where: Where) -> InvalidArgument:

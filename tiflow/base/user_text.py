@@ -1,5 +1,6 @@
 """Turns the files, pipes and request bodies that people save or type into text."""
 
+import os
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 
 from tiflow.errors import InvalidArgument
@@ -17,3 +18,14 @@ def decode_text(data: bytes, name: str) -> str:
     if "\0" in text:  # UTF-16 without a mark is often valid UTF-8, and UTF-32 is often valid UTF-16
         raise InvalidArgument(f"{name}: has NUL characters, as UTF-16 and binary files do; save it as UTF-8 text")
     return text
+
+
+def decode_lines(data: bytes, name: str) -> str:
+    """Like `decode_text`, but each line end becomes LF."""
+    return decode_text(data, name).replace("\r\n", "\n").replace("\r", "\n")
+
+
+def read_text(path: str | os.PathLike[str]) -> str:
+    """Return the text of a file, with LF as its line end. Raises InvalidArgument and OSError."""
+    with open(path, "rb") as file:
+        return decode_lines(file.read(), os.fspath(path))

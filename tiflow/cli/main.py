@@ -6,6 +6,7 @@ executor start its supervisor before gRPC is loaded.
 
 import io
 import os
+import re
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
@@ -19,7 +20,7 @@ from tiflow.cli.common.command import CliCommand, LazyGroup
 from tiflow.cli.common.no_pickles import refuse_pickles
 from tiflow.cli.common.options import CommonOptions
 from tiflow.cli.common.output import BROKEN_PIPE, echo, print_error
-from tiflow.errors import TiflowError
+from tiflow.errors import InvalidArgument, TiflowError
 
 COMMANDS = {
     "Run work": {
@@ -92,6 +93,9 @@ class Root(LazyGroup, CliCommand):
     """The command `tiflow`. It accepts the common options for its commands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        for number, word in enumerate(args, 1):
+            if re.search("[\ud800-\udfff]", word):  # Python's form of the bytes that it could not decode
+                raise InvalidArgument(f"argument {number}: is not UTF-8 text; save the file it comes from as UTF-8")
         with _exit_on_broken_pipe():
             return super().parse_args(ctx, args)
 
@@ -166,7 +170,7 @@ def main(args: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return BROKEN_PIPE
     except UnicodeEncodeError:
-        return _fail("an argument is not valid UTF-8 text; encode it as UTF-8", 2)
+        return _fail("a variable, a path or a typed answer is not UTF-8 text; encode it as UTF-8", 2)
     except OSError as error:
         where = f" {error.filename}" if error.filename else ""
         return _fail(f"cannot read or write{where}: {error.strerror or error}", 5)

@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from msgspec import Struct
 
@@ -87,11 +88,18 @@ def checked(token: str, key: str) -> str:
     return token
 
 
+def token_in(file: BinaryIO, key: str) -> str:
+    """Return the token in an open file or a pipe. Raises InvalidArgument and OSError."""
+    from tiflow.base.user_text import decode_text
+
+    return checked(decode_text(file.read(4 * CHARS_MAX), key), key)
+
+
 def read_token(path: str, key: str) -> str:
     """Return the token in a file. Raises InvalidArgument."""
     try:
         with open(path, "rb", buffering=0, opener=open_own_file) as file:
-            return checked(file.read(2 * CHARS_MAX).decode(errors="replace"), f"{key} = {path}")
+            return token_in(file, f"{key} = {path}")
     except OSError as error:
         raise InvalidArgument(
             f"{key} = {path}: cannot be read ({error.strerror}); specify a file that contains a token"

@@ -9,6 +9,7 @@ from tiflow.spec.model import SECRET_BYTES_MAX, SECRET_FILE
 from tiflow.spec.rules import ID_CHARS
 
 URL_CHARS_MAX = 4_096
+FILE_BYTES_MAX = 4 * SECRET_BYTES_MAX + 8  #: the longest value in UTF-16, even if it consists of CRLF
 
 _DESTINATION_URL = re.compile(r"([A-Za-z0-9]{1,32})://[^\x00-\x1f]*")
 _is_name = re.compile(f"(?:{ID_CHARS})/(?:{ID_CHARS})").fullmatch
@@ -36,11 +37,18 @@ def check_secrets(secrets: Mapping[str, str], env: Mapping[str, str], key: str) 
 
 
 def value_of(data: bytes, key: str) -> str:
-    """Return the content of a file as a value, without its last newline. Raises InvalidArgument."""
+    """Return the content of a file as a value, with LF as its line end and without the last one.
+
+    Raises InvalidArgument, also if `data` has FILE_BYTES_MAX bytes, so there is no need to read more."""
+    from tiflow.base.user_text import decode_lines
+
+    if len(data) >= FILE_BYTES_MAX:  # the last character may be cut
+        raise InvalidArgument(f"{key}: must have 1 to {SECRET_BYTES_MAX} bytes")
     try:
-        return checked_value(data.removesuffix(b"\n").decode(), key)
-    except UnicodeDecodeError:
-        return checked_value("\0" * len(data), key)
+        text = decode_lines(data, key)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{error}, or encode binary data with base64") from None
+    return checked_value(text.removesuffix("\n"), key)
 
 
 def checked_value(value: str, key: str) -> str:

@@ -11,6 +11,7 @@ from msgspec import Meta, Struct, ValidationError, convert, json
 from msgspec.structs import asdict, replace
 
 from tiflow.base.counting import VALUES_MAX, has_too_many_values
+from tiflow.base.user_text import decode_text
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Selector
@@ -139,13 +140,14 @@ def master_view(info: MasterInfo) -> MasterResponse:
 
 def spec_of(job: EngineJob) -> JobSpec:
     """Convert a job in the engine's format to a spec. Raises InvalidArgument."""
-    is_json = job.config.lstrip().startswith(b"{")
+    data = decode_text(job.config, "config").encode()
+    is_json = data.lstrip().startswith(b"{")
     if not is_json:
-        _check_toml_size(job.config)
-    elif has_too_many_values(job.config):  # base64 hid these values from the check of the body
+        _check_toml_size(data)
+    elif has_too_many_values(data):  # base64 hid these values from the check of the body
         raise InvalidArgument(f"config: must have at most {VALUES_MAX} values")
     try:
-        config = json.decode(job.config) if is_json else tomllib.loads(job.config.decode())
+        config = json.decode(data) if is_json else tomllib.loads(data.decode())
     except (ValueError, RecursionError) as error:
         raise InvalidArgument(f"config: must be JSON or TOML in base64 ({error})") from None
     spec = parse_job(_fake_job(config) | {"project": job.project}, "body", None, job.id)

@@ -22,6 +22,7 @@ from starlette.types import Receive, Scope, Send
 
 from tiflow.base.counting import TOO_DEEP, VALUES_MAX, has_too_many_values, is_too_deep
 from tiflow.base.suggestions import suggest
+from tiflow.base.user_text import decode_text
 from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
 from tiflow.rpc.api.jobs import CloneJob
@@ -296,16 +297,18 @@ def accepts_gzip(headers: Mapping[str, str]) -> bool:
 
 
 async def read_body(request: Request, bytes_max: int) -> bytes:
-    """Read a request body of at most `bytes_max` bytes. Raises InvalidArgument."""
+    """Read a request body of at most `bytes_max` bytes, and return its text in UTF-8. Raises InvalidArgument."""
     body = bytearray()
     try:
         async for chunk in request.stream():
             body += chunk
             if len(body) > bytes_max:
-                raise TooLarge(f"body: must have at most {bytes_max} bytes")
+                break
     except ClientDisconnect:
         raise InvalidArgument("body: the connection was closed before the body was complete") from None
-    return bytes(body)
+    if len(body) > bytes_max or len(text := decode_text(bytes(body), "body").encode()) > bytes_max:
+        raise TooLarge(f"body: must have at most {bytes_max} bytes")
+    return text
 
 
 def convert(given: dict[str, Any], kind: Any, *, strict: bool = True) -> Any:

@@ -17,7 +17,7 @@ from tiflow.cli.common.several import delete_each
 from tiflow.client.connecting.cluster_choice import choose
 from tiflow.client.connecting.contexts import PATHS, ClientContext, Config, check_context, edit_config, read_config
 from tiflow.errors import InvalidArgument, NotFound
-from tiflow.security.tokens import CHARS_MAX, checked, parse, read_token
+from tiflow.security.tokens import checked, parse, read_token, token_in
 from tiflow.spec.rules import check_id
 
 
@@ -139,10 +139,10 @@ def _changes(options: dict[str, str], token_stdin: bool) -> dict[str, Any]:
         read_token(changes["token-file"], "--token-file")
     if token_stdin:
         if sys.stdin.isatty():
-            text = click.prompt("token", hide_input=True, err=True)
+            token = checked(click.prompt("token", hide_input=True, err=True), "stdin")
         else:
-            text = sys.stdin.read(2 * CHARS_MAX)
-        return changes | {"token": checked(text, "stdin"), "token-file": ""}
+            token = token_in(sys.stdin.buffer, "stdin")
+        return changes | {"token": token, "token-file": ""}
     if "token-file" in changes:
         changes["token"] = ""
     return changes

@@ -34,20 +34,19 @@ def secret() -> None:
 def put(name: str) -> None:
     """Create or replace a secret.
 
-    Prompts for the value, or reads it from stdin and drops the trailing newline. Tasks that are already assigned to
-    an executor keep the old value.
+    Prompts for the value, or reads it from stdin as text: CRLF becomes LF, and the last line end is dropped. Tasks
+    that are already assigned to an executor keep the old value.
 
     \b
     Example: tiflow secret put payroll/db < password.txt
     """
-    from tiflow.spec.model import SECRET_BYTES_MAX
-    from tiflow.spec.secrets import project_of, value_of
+    from tiflow.spec.secrets import FILE_BYTES_MAX, project_of, value_of
 
     project_of(name)
     if sys.stdin.isatty():
         value = click.prompt(f"value of {name}", hide_input=True, err=True)
     else:
-        value = value_of(sys.stdin.buffer.read(SECRET_BYTES_MAX + 2), "stdin")
+        value = value_of(sys.stdin.buffer.read(FILE_BYTES_MAX), "stdin")
     info = connect().secrets.put(name, value)
     print_outcome(info, f"secret {name} is stored")
 

@@ -4,6 +4,7 @@ import sys
 
 import click
 
+from tiflow.base.user_text import decode_text
 from tiflow.cli.common.command import Group
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import DESTINATION, PROJECT
@@ -48,7 +49,7 @@ def add(url: str | None, name: str, project: str) -> None:
     if url is None and sys.stdin.isatty():
         url = click.prompt("URL", hide_input=True, err=True)
     elif url is None:
-        url = sys.stdin.read(2 * URL_CHARS_MAX)
+        url = decode_text(sys.stdin.buffer.read(4 * URL_CHARS_MAX), "stdin")
     info = connect().alerts.add(url.strip(), name=name, project=project)
     print_outcome(info, f"alerts go to {info.name}; try it with `tiflow alert test {info.name}`")
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from tiflow.base.addresses import is_local_address
+from tiflow.base.user_text import read_text
 from tiflow.cli.admin.backup import disk_errors, facts, keys_option, local_file, offline_parts, show_facts
 from tiflow.cli.common.command import command, only_on_linux
 from tiflow.cli.common.output import echo, note, print_data
@@ -239,7 +240,7 @@ def _keep_admin_token(data_dir: Path, address: str, owners: dict[str, str]) -> N
     with as_user_of(old):
         if not old.exists():
             return
-        token = old.read_text()
+        token = read_text(old)
     if owners.get(parse(token.strip())[0], address) != address:
         note(f"warning: this master has a new address, so it will write a new {ADMIN_TOKEN}; replace your copies")
         return

@@ -131,11 +131,12 @@ def _apply(tree: dict[str, Any], setting: str) -> None:
 def _value(text: str, setting: str) -> Any:
     import tomllib
 
+    from tiflow.base.toml import BACKSLASH
+
     try:
         return tomllib.loads(f"value = {text}")["value"]
     except (ValueError, RecursionError):
         if text.startswith(("[", '"')):
-            raise InvalidArgument(
-                f"--set {setting}: the value is not TOML; protect its quotes from the shell: --set 'items=[\"a\"]'"
-            ) from None
+            remedy = BACKSLASH if "\\" in text else """protect its quotes from the shell: --set 'items=["a"]'"""
+            raise InvalidArgument(f"--set {setting}: the value is not TOML; {remedy}") from None
         return text

@@ -7,6 +7,7 @@ import click
 from msgspec import DecodeError, json
 
 from tiflow.base.env_file import ENV_FILE, read_env_file
+from tiflow.base.user_text import decode_text
 from tiflow.cli.common import job_file
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
@@ -162,7 +163,7 @@ def _print_missing_variables(path: str, given: tuple[str, ...]) -> None:
 
 def _schedule_function(function: str, kwargs: str, *, name: str, **settings: Any) -> ScheduleInfo:
     try:
-        arguments = json.decode(kwargs, type=dict)
+        arguments = json.decode(decode_text(kwargs.encode(), "--kwargs"), type=dict)
     except DecodeError as error:
         raise InvalidArgument(f"--kwargs: must be a JSON object: {error}") from None
     given = {key: value for key, value in settings.items() if value}

@@ -20,7 +20,7 @@ from tiflow.cli.install.summary import summarize
 from tiflow.client.connecting.cluster_choice import CLUSTER_VARIABLES, CREDENTIAL_VARIABLES
 from tiflow.errors import InvalidArgument, TiflowError
 from tiflow.security.tls import fingerprints
-from tiflow.security.tokens import CHARS_MAX, authority_of, checked, read_token, with_authority
+from tiflow.security.tokens import authority_of, checked, read_token, token_in, with_authority
 from tiflow.spec.rules import check_id
 
 
@@ -127,7 +127,7 @@ def _checked_host(host: str) -> str:
 def _has_piped_token() -> bool:
     if sys.stdin.isatty() or not select.select([sys.stdin], [], [], 1)[0]:
         return False
-    return cast(BufferedReader, sys.stdin.buffer).peek().startswith((b"tj_", b"tf_"))
+    return bool(re.match(rb"\W*t\0*[jf]\0*_", cast(BufferedReader, sys.stdin.buffer).peek()))  # in any encoding
 
 
 def _read_token(file: str, ca_path: str, name: str) -> str:
@@ -137,7 +137,7 @@ def _read_token(file: str, ca_path: str, name: str) -> str:
         echo("On a master, run `tiflow token create NAME --role executor` with a new name for this executor.")
         token = checked(click.prompt("Paste the token", hide_input=True), "the token")
     else:
-        token = checked(sys.stdin.read(2 * CHARS_MAX), "stdin")
+        token = token_in(sys.stdin.buffer, "stdin")
     if token.startswith("tf_") and not authority_of(token):
         if not (ca_path and name):
             raise InvalidArgument("a reusable token names neither the CA nor the executor; add --ca-path and --name")

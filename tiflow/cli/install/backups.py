@@ -13,6 +13,7 @@ from pathlib import Path
 import tomlkit
 from dotenv import dotenv_values
 
+from tiflow.base.user_text import read_text
 from tiflow.cli.common.output import echo
 from tiflow.cli.install import settings
 from tiflow.cli.install.host import BACKUPS, MASTER, Host
@@ -122,7 +123,7 @@ def probe_inherited(host: Host, warnings: list[str]) -> None:
 
 def set_destination(host: Host, to: str) -> None:
     host.run("systemctl", "stop", MASTER)  # first, so that the next run after an interruption starts the master
-    document = tomlkit.parse(host.master_settings.read_text())
+    document = tomlkit.parse(read_text(host.master_settings))
     document.setdefault("backup", tomlkit.table())["to"] = to
     settings.write(host.master_settings, tomlkit.dumps(document), MASTER)
 

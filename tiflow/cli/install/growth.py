@@ -13,6 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tiflow.base.files import atomic_writer
+from tiflow.base.user_text import decode_lines, read_text
 from tiflow.cli.admin.restore import BACKUP_NAME
 from tiflow.cli.install import services, settings
 from tiflow.cli.install.host import EXECUTOR, MASTER, MASTER_PORT, Host
@@ -59,9 +60,9 @@ def _grow(host: Host, move: Path, own: str, peers: Sequence[str], *options: str)
 
 
 def add_peers(host: Host, peers: Sequence[str]) -> None:
-    settings.write(host.master_settings, settings.with_peers(host.master_settings.read_text(), peers), MASTER)
+    settings.write(host.master_settings, settings.with_peers(read_text(host.master_settings), peers), MASTER)
     if host.executor_settings.exists():
-        text = settings.with_masters(host.executor_settings.read_text(), settings.read_master(host).raft.addresses)
+        text = settings.with_masters(read_text(host.executor_settings), settings.read_master(host).raft.addresses)
         settings.write(host.executor_settings, text, EXECUTOR)
 
 
@@ -83,7 +84,7 @@ def peers_in(join_file: Path) -> tuple[str, ...]:
         with tarfile.open(join_file) as archive:
             file = archive.extractfile(_SETTINGS)
             assert file is not None
-            return tuple(tomllib.load(file)["raft"]["peers"])
+            return tuple(tomllib.loads(decode_lines(file.read(), f"{join_file}: {_SETTINGS}"))["raft"]["peers"])
     except (OSError, KeyError, tarfile.TarError, tomllib.TOMLDecodeError):
         raise InvalidArgument(
             f"--join = {join_file}: is missing or is not a join file; copy the file that `install.sh --masters` has "
@@ -117,7 +118,7 @@ def join(host: Host, join_file: Path, own: str) -> None:
         if (move / _VARIABLES).exists():
             write_file(host.master_variables, (move / _VARIABLES).read_bytes(), replaces=False)
         if not host.master_settings.exists():
-            text = settings.for_another_master((move / _SETTINGS).read_text(), own)
+            text = settings.for_another_master(read_text(move / _SETTINGS), own)
             settings.write(host.master_settings, text, MASTER)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import tomlkit
 
 from tiflow.base.addresses import address_host, address_port, format_address
+from tiflow.base.user_text import read_text
 from tiflow.cli.install.host import BACKUPS, EXECUTOR, EXECUTOR_PORT, HTTP_PORT, MASTER, RAFT_PORT, TASK_USER, Host
 from tiflow.config.executor import ExecutorConfig, load_executor
 from tiflow.config.master import MasterConfig, load_master
@@ -93,14 +94,14 @@ def with_task_user(text: str, name: str) -> str:
 
 
 def set_executor_name(host: Host, name: str) -> None:
-    document = tomlkit.parse(host.executor_settings.read_text())
+    document = tomlkit.parse(read_text(host.executor_settings))
     document["name"] = name
     write(host.executor_settings, tomlkit.dumps(document), EXECUTOR)
 
 
 def set_task_user(host: Host, name: str) -> None:
     host.run("systemctl", "stop", EXECUTOR)  # first, so that the next run after an interruption starts the executor
-    write(host.executor_settings, with_task_user(host.executor_settings.read_text(), name), EXECUTOR)
+    write(host.executor_settings, with_task_user(read_text(host.executor_settings), name), EXECUTOR)
 
 
 def for_another_master(text: str, address: str) -> str:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from tiflow.base.user_text import decode_text
 from tiflow.cli.common.command import PROJECT_HINT
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
@@ -243,7 +244,10 @@ def read_ids(arguments: Sequence[str]) -> list[str]:
     """Return the ids, with the lines of stdin in place of `-`. Raises InvalidArgument."""
     ids: list[str] = []
     for argument in arguments:
-        ids += filter(None, map(str.strip, sys.stdin)) if argument == "-" else [argument]
+        if argument == "-":
+            ids += filter(None, map(str.strip, decode_text(sys.stdin.buffer.read(), "stdin").splitlines()))
+        else:
+            ids.append(argument)
     for id in ids:
         if id.split() != [id]:
             raise InvalidArgument(

@@ -6,6 +6,7 @@ from typing import Any
 import click
 from msgspec import DecodeError, json
 
+from tiflow.base.user_text import decode_text
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
@@ -100,6 +101,7 @@ def _is_string(text: str, declared: ParameterInfo) -> bool:
 
 def parse_value(text: str, declared: ParameterInfo | None) -> Any:
     """Parse a command-line value as JSON, or else return the string itself. Raises InvalidArgument."""
+    text = decode_text(text.encode(), "VALUE")  # "$(cat value.json)" keeps a byte order mark
     if declared is not None and _is_string(text, declared):
         return text
     if text in _PYTHON_WORDS:

@@ -8,7 +8,7 @@ from typing import Any, Literal
 from tiflow.base.arguments import check_type
 from tiflow.base.suggestions import suggest
 from tiflow.base.text import show
-from tiflow.base.toml import read_toml
+from tiflow.base.toml import check_path, read_toml
 from tiflow.client.apps.celery_settings import CELERY_KEYS, CelerySettings, parse_celery
 from tiflow.errors import InvalidArgument
 from tiflow.spec.deployed.apps import check_app_name
@@ -126,6 +126,7 @@ def _check_keys(table: dict[str, Any], known: tuple[str, ...], prefix: str = "")
     for key, value in table.items():
         if key not in known:
             raise InvalidArgument(f"unknown key {prefix}{key} = {show(value)}; {suggest(key, known)}")
+        check_path(key, value, prefix)
 
 
 def _merged(table: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:

@@ -81,13 +81,15 @@ def edit_config() -> Iterator[dict[str, Any]]:
     """
     import tomlkit
 
+    from tiflow.base.user_text import read_text
+
     path = Path(os.path.realpath(config_path()))  # a symlink to the file must survive
     config_dir().mkdir(0o700, parents=True, exist_ok=True)
     with open(os.open(config_dir() / "config.lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
         _lock(lock.fileno())
         tree = _read_tree()
         _tables(tree)
-        document = tomlkit.parse(path.read_text(encoding="utf-8-sig") if path.exists() else "")
+        document = tomlkit.parse(read_text(path) if path.exists() else "")
         yield document
         _checked(document.unwrap())
         write_file(path, tomlkit.dumps(document).encode())

@@ -9,7 +9,6 @@ import glob
 import importlib.metadata
 import os
 import sys
-import tomllib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
@@ -20,6 +19,8 @@ import tomlkit
 
 from tiflow.base.context_variables import SetTo
 from tiflow.base.paths import for_executors, with_slashes
+from tiflow.base.toml import parse_toml
+from tiflow.base.user_text import decode_lines
 from tiflow.errors import InvalidArgument
 from tiflow.spec.packages import BACKEND, FILES_BYTES_MAX, FILES_MAX, LOCK, PROJECT, TREE
 
@@ -131,12 +132,11 @@ def table(document: Any, *keys: str) -> dict[str, Any]:
 
 def read_toml(path: str) -> dict[str, Any]:
     """Parse a TOML file, or return {} if it does not exist. Raises InvalidArgument."""
-    if not os.path.exists(path):
-        return {}
-    try:
-        return tomllib.loads(read_bytes(path).decode("utf-8-sig"))
-    except ValueError as error:
-        raise InvalidArgument(f"packages: {path} is not valid TOML: {error}") from None
+    return parse_toml(read_text(path), f"packages: {path}") if os.path.exists(path) else {}
+
+
+def read_text(path: str) -> str:
+    return decode_lines(read_bytes(path), f"packages: {path}")
 
 
 def reading_only(paths: Iterable[str]) -> SetTo[Any]:

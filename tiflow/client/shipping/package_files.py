@@ -14,6 +14,7 @@ from tiflow.client.shipping.local_projects import (
     LocalProjects,
     is_project,
     read_bytes,
+    read_text,
     read_toml,
     table,
     workspace_of,
@@ -57,7 +58,7 @@ def read_package_files(path: str, working_dir: str = "", copies: Mapping[str, st
             with suppress(ModuleNotFoundError):  # it imports packaging, which tiflow-client lacks
                 from tiflow.client.shipping.stale_lock import warn_if_stale
 
-                warn_if_stale(path, _read(path).replace("\r\n", "\n"), _read(f"{directory}/{PROJECT}"))
+                warn_if_stale(path, read_text(path), read_text(f"{directory}/{PROJECT}"))
             local.add(path)
             if workspace != directory:
                 texts[MEMBER] = str(project.get("name", ""))
@@ -126,17 +127,9 @@ def _add_requirements(path: str, kind: str, lines: dict[str, list[str]], seen: s
         return
     seen.add((kind, os.path.realpath(path)))
     own = lines.setdefault(kind, [])
-    for line in _read(path).splitlines():
+    for line in read_text(path).splitlines():
         if include := _INCLUDE.fullmatch(line.strip()):
             inner = CONSTRAINTS if include[1] in ("-c", "--constraint") else kind
             _add_requirements(os.path.join(os.path.dirname(path), include[2]), inner, lines, seen)
         else:
             own.append(line)
-
-
-def _read(path: str) -> str:
-    data = read_bytes(path)
-    try:  # PowerShell writes UTF-16
-        return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig")
-    except ValueError as error:
-        raise InvalidArgument(f"packages: {path} cannot be read: {error}") from None

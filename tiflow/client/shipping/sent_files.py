@@ -4,6 +4,7 @@ import importlib.util
 import marshal
 import os
 import posixpath
+import re
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
@@ -27,6 +28,8 @@ from tiflow.spec.validate import check_files
 COMPILED_BYTES_MIN = 32 << 10  #: a smaller module takes a worker only milliseconds to compile
 COMPILED_BYTES_MAX = 8 << 20  #: total for all modules, because the submission waits while they are compiled
 _CHECKED_BY_HASH = (0b11).to_bytes(4, "little")  #: flags of a bytecode file; see PEP 552
+_SCRIPT_BYTES_MAX = 1 << 20
+_is_from_windows = re.compile(rb"\xef\xbb\xbf|\xff\xfe|[^\n\0]*\r\n").match
 
 
 def ship_files(task: TaskSpec, upload: Upload) -> TaskSpec:
@@ -45,6 +48,8 @@ def ship_files(task: TaskSpec, upload: Upload) -> TaskSpec:
         work = task.work
         if files.has_directory:
             work = places.map_work(work, [code, shared, *own])
+        if isinstance(work, Command):
+            _check_script(work, places.start, [*code, *shared])
         code, shared, own = _merge(places.root, code, shared, own)
         if files.has_directory:
             start = [SentFile(packs.DIRECTORY, places.start)] if places.start else []
@@ -64,6 +69,17 @@ def ship_files(task: TaskSpec, upload: Upload) -> TaskSpec:
         files=replace(files, stdin_data=b"", start=places.start, is_sent=True),
         attachments=(*task.attachments, *packer.attachments),
     )
+
+
+def _check_script(work: Command, start: str, sent: Sequence[SentFile]) -> None:
+    """Refuse a script that the kernel or a shell would misread. Python and most other interpreters accept it."""
+    is_shell = posixpath.basename(work.argv[0]) in ("sh", "bash", "dash", "zsh")
+    script = next((one for one in work.argv[1:] if one.strip("-eux")), "") if is_shell else work.argv[0]
+    name = posixpath.normpath(posixpath.join(start, work.cwd, script)) if is_shell or "/" in script else None
+    for source in sent:
+        if source.name == name and 0 < source.size_bytes < _SCRIPT_BYTES_MAX and _is_from_windows(source.read()):
+            reason = "has Windows line ends (CRLF) or a byte order mark; save it as plain UTF-8 with LF"
+            raise InvalidField("argv", reason, script)
 
 
 def _merge(

@@ -16,6 +16,7 @@ from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from tiflow.base import terminal
 from tiflow.base.paths import for_executors, with_slashes
+from tiflow.base.user_text import decode_text
 from tiflow.client.shipping import git
 from tiflow.client.shipping.packing import SentFile, file_source
 from tiflow.errors import InvalidArgument
@@ -111,6 +112,10 @@ def has_credentials(source: SentFile) -> bool:
     if source.size_bytes > _KEY_BYTES_MAX:
         return False
     data = source.read()
+    try:
+        data = decode_text(data, source.name).encode()
+    except InvalidArgument:  # any file may be sent, but a key must also be found in UTF-16 without a mark
+        data = data.replace(b"\0", b"")
     if source.name.endswith((".pem", ".key", ".crt")) and _has_pem_key(data):
         return True
     return bool(_is_key(data) or _has_json_key(data))
@@ -244,7 +249,7 @@ def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[I
     rules = []
     for path in paths:
         is_own = path.endswith(_OWN_IGNORE_FILE)
-        for line in re.split("\r?\n|\r$", Path(path).read_bytes().removeprefix(b"\xef\xbb\xbf").decode(_BYTES)):
+        for line in re.split("\r?\n|\r$", decode_text(Path(path).read_bytes(), path).encode().decode(_BYTES)):
             whole = line.rstrip(" ") if not line.endswith("\\ ") else line
             text = re.sub(r"/\*\*$", "/**/*", whole.removesuffix("/"))  # so that a match ends with a name
             with suppress(ValueError, re.error):  # git skips invalid patterns, too

@@ -217,7 +217,9 @@ class NamedFunction:
 
     def _start_words(self, args: Sequence[str], kwargs: Mapping[str, str]) -> Job[Any]:
         """Like `start`, with the words of a command line; see `json_arguments.Word`."""
-        text = json_arguments.json_text([list(args), dict(kwargs), "words"]).encode()
+        args = [word.removeprefix("\ufeff") for word in args]  # "$(cat order.json)" keeps a byte order mark
+        kwargs = {key: word.removeprefix("\ufeff") for key, word in kwargs.items()}
+        text = json_arguments.json_text([args, kwargs, "words"]).encode()
         with self._upload() as upload:
             if len(text) <= INLINE_BYTES_MAX or self._sends_only_data():
                 return start_one(self._client, self._add_encoded, JsonArguments(text), upload)

@@ -42,6 +42,8 @@ LINE_CHARS_MAX = 200  #: of the line that is added to an error
 PRINTED_LINE_BYTES_MAX = 16 << 10  #: an incomplete line is printed once it has this length
 PRINT_QUEUE_BYTES_MAX = 32 << 20  #: beyond this, lines are dropped, so that a slow reader never blocks the executor
 
+#: how dash, bash and env complain about a command whose name ends with a carriage return
+_CARRIAGE_RETURN = re.compile(rb"(\r|\\r'|\\r\xe2\x80\x99): (not found|command not found|No such file)")
 _COLORS = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
@@ -266,6 +268,8 @@ def last_line(data: bytes) -> str:
     """Return the last line that is not empty, shortened, without colors and control characters."""
     lines = _COLORS.sub("", data.decode(errors="replace")).strip().splitlines() or [""]
     line = "".join(char if char.isprintable() else " " for char in lines[-1]).strip()
+    if _CARRIAGE_RETURN.search(data):
+        line = f"a script has Windows line ends; save it with LF instead of CRLF ({line})"
     if len(line) > LINE_CHARS_MAX:
         return f"{line[: LINE_CHARS_MAX - 1]}…"
     return line

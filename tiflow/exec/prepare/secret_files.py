@@ -8,8 +8,8 @@ from pathlib import PurePosixPath
 
 from tiflow.errors import InvalidArgument
 from tiflow.exec.linux.trees import open_regular
-from tiflow.spec.model import SECRET_BYTES_MAX, SECRET_FILE
-from tiflow.spec.secrets import value_of
+from tiflow.spec.model import SECRET_FILE
+from tiflow.spec.secrets import FILE_BYTES_MAX, value_of
 
 
 def read_files(sources: Mapping[str, str], project: str, allowed: Sequence[str]) -> dict[str, str]:
@@ -36,7 +36,7 @@ def _read(path: str, project: str, allowed: Sequence[str]) -> str:
             if not any(_matches(alias, project, allowed) for alias in aliases):
                 raise InvalidArgument(f"{name}: contains a link, and its real path {refusal}")
             with open(f"/proc/self/fd/{fd}", "rb", opener=open_regular) as file:
-                return value_of(file.read(SECRET_BYTES_MAX + 2), name)
+                return value_of(file.read(FILE_BYTES_MAX), name)
     except OSError as error:
         raise InvalidArgument(f"{name}: cannot be read on this executor ({error.strerror})") from None
 

@@ -128,7 +128,9 @@ def execute(argv: list[str], env: dict[str, str]) -> Never:
             os.execve(path, argv, env)
         except (FileNotFoundError, NotADirectoryError):
             line = _interpreter_line(path)
-            if line:
+            if line.endswith("\r"):
+                refused = CannotExecute(f"program {program!r} has Windows line ends; save it with LF instead of CRLF")
+            elif line:
                 refused = CannotExecute(f"program {program!r} begins with {line!r}, but that program is missing")
         except PermissionError as error:
             refused = error  # another directory may hold an executable with this name

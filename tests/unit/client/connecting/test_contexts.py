@@ -114,7 +114,7 @@ def test_commands_change_the_file_and_never_show_a_token(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
     Path("ca.pem").touch()
-    monkeypatch.setattr("sys.stdin", io.StringIO(TOKENS["argument"] + "\n"))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(TOKENS["argument"].encode() + b"\n")))
     for line in (
         "set-context new --master-addrs ip0:10240 --ca-path ca.pem --token-stdin",
         "set-context prod --project=",

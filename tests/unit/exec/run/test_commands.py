@@ -91,7 +91,7 @@ async def test_the_error_of_a_command_says_why_it_did_not_run_or_was_killed(star
         1: ("program 'no-such-program' not found on this executor", True),
         2: ("killed by SIGTERM", False),
         3: ("timed out after 0.2 s", False),
-        4: ("program 'windows' begins with '#!/bin/sh\\r', but that program is missing", True),
+        4: ("program 'windows' has Windows line ends; save it with LF instead of CRLF", True),
     }
     assert leader.ends()[1, 0].cause == Cause.NOT_STARTED
 

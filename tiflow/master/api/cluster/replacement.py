@@ -6,8 +6,9 @@ import signal
 from pathlib import Path
 
 from tiflow.base.addresses import normal_address
+from tiflow.base.user_text import read_text
 from tiflow.config.master import NEW_PEERS_FILE
-from tiflow.errors import FailedPrecondition
+from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.master.context import Context
 from tiflow.rpc.api.cluster import SHARED_VARIABLES, ReadMasterSettings, ReplacePeer
 from tiflow.security.files import write_file
@@ -29,7 +30,7 @@ class ReplacementService:
         variables = {name: value for name, value in os.environ.items() if SHARED_VARIABLES.fullmatch(name)}
         try:
             return await asyncio.to_thread(_read_files, directory), variables
-        except (OSError, UnicodeError) as error:
+        except (OSError, InvalidArgument) as error:
             raise FailedPrecondition(f"{self._context.config.name} cannot read its settings: {error}") from None
 
     async def replace_peer(self, request: ReplacePeer, caller: Caller) -> None:
@@ -62,6 +63,6 @@ class ReplacementService:
 
 def _read_files(directory: Path) -> dict[str, str]:
     """Return master.toml, and the files beside it that it names."""
-    text = (directory / "master.toml").read_text()
+    text = read_text(directory / "master.toml")
     named = [path for path in directory.iterdir() if f'"{path}"' in text or f"'{path}'" in text]
-    return {path.name: path.read_text() for path in named} | {"master.toml": text}
+    return {path.name: read_text(path) for path in named} | {"master.toml": text}

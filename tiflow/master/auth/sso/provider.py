@@ -24,6 +24,7 @@ from msgspec import Struct, json
 
 from tiflow.base.addresses import is_loopback
 from tiflow.base.text import show
+from tiflow.base.user_text import decode_text
 from tiflow.config.sso import SsoConfig, is_protected_url
 from tiflow.errors import FailedPrecondition, Unauthenticated, Unavailable
 
@@ -198,8 +199,8 @@ def read_client_secret(config: SsoConfig) -> str:
     if not path:
         return ""
     try:
-        with Path(path).open(errors="replace") as file:
-            secret = file.read(ANSWER_BYTES_MAX).strip()
+        with Path(path).open("rb") as file:
+            secret = decode_text(file.read(ANSWER_BYTES_MAX), f"sso.client-secret-file = {path}").strip()
     except OSError as error:
         problem = f"cannot be read ({error.strerror})"
     else:
