@@ -11,7 +11,7 @@ from msgspec import Meta, Struct, ValidationError, convert, json
 from msgspec.structs import asdict, replace
 
 from tiflow.base.counting import VALUES_MAX, has_too_many_values
-from tiflow.base.user_text import decode_text
+from tiflow.base.user_text import decode_lines
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
 from tiflow.spec.model import DEFAULT_PROJECT, JobSpec, Selector
@@ -140,7 +140,7 @@ def master_view(info: MasterInfo) -> MasterResponse:
 
 def spec_of(job: EngineJob) -> JobSpec:
     """Convert a job in the engine's format to a spec. Raises InvalidArgument."""
-    data = decode_text(job.config, "config").encode()
+    data = decode_lines(job.config, "config").encode()
     is_json = data.lstrip().startswith(b"{")
     if not is_json:
         _check_toml_size(data)

@@ -90,7 +90,7 @@ FILES: dict[str, tuple[str, Reader]] = {
     ),
     "requirements.txt": ("six  # ä\nrich\n", lambda path: read_package_files(str(path))),
     ".env": ('A=ä\nB="1\n2"\n', lambda path: read_env_file(path.parent)),
-    ".tiflowignore": ("geheim-ä.csv\n", sent_names),
+    ".tiflowignore": ("a\ngeheim-ä.csv\n", sent_names),
     ".gitignore": ("geheim-ä.csv\n", sent_names),
     "secret file": ("ä\nb\n", lambda path: read_files({"A": f"file:{path}"}, "a", [str(path)])),
     "secret": ("ä\nb\n", piped(lambda: sent_by(secret, "put", "a/b"))),
@@ -114,6 +114,8 @@ def test_each_reader_honours_a_mark_and_refuses_other_encodings(tmp_path: Path, 
     for encoding in ENCODINGS:
         path.write_bytes(saved(text, encoding))
         assert read(path) == clean, encoding
+    path.write_bytes(text.replace("\n", "\r").encode())
+    assert read(path) == clean
     for data in (f"{text}# ä".encode("cp1252"), text.encode("utf-16-le"), text.encode("utf-32")):
         path.write_bytes(data)
         with pytest.raises(InvalidArgument, match="save it as UTF-8") as refusal:

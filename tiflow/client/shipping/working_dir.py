@@ -249,7 +249,8 @@ def _rules_in(directory: str, names: tuple[str, ...] = _IGNORE_FILES) -> tuple[I
     rules = []
     for path in paths:
         is_own = path.endswith(_OWN_IGNORE_FILE)
-        for line in re.split("\r?\n|\r$", decode_text(Path(path).read_bytes(), path).encode().decode(_BYTES)):
+        content = decode_text(Path(path).read_bytes(), path).encode().decode(_BYTES)
+        for line in re.split("\r?\n|\r$" if "\n" in content else "\r", content):  # a pattern may have a CR: Icon[\r]
             whole = line.rstrip(" ") if not line.endswith("\\ ") else line
             text = re.sub(r"/\*\*$", "/**/*", whole.removesuffix("/"))  # so that a match ends with a name
             with suppress(ValueError, re.error):  # git skips invalid patterns, too
