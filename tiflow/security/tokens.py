@@ -90,9 +90,12 @@ def checked(token: str, key: str) -> str:
 
 def token_in(file: BinaryIO, key: str) -> str:
     """Return the token in an open file or a pipe. Raises InvalidArgument and OSError."""
+    data = file.read(4 * CHARS_MAX)
+    if data.isascii() and b"\0" not in data:  # the same text, and every sender is spared an import
+        return checked(data.decode(), key)
     from tiflow.base.user_text import decode_text
 
-    return checked(decode_text(file.read(4 * CHARS_MAX), key), key)
+    return checked(decode_text(data, key), key)
 
 
 def read_token(path: str, key: str) -> str:
