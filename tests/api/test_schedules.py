@@ -12,7 +12,7 @@ from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 from tiflow.spec.job_file import load_job
-from tiflow.spec.model import Command, JobSpec, TaskSpec
+from tiflow.spec.model import OWN_KEYS, Command, JobSpec, TaskSpec
 
 TRUE = JobSpec("", TaskSpec(Command(("true",))))
 
@@ -22,8 +22,9 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     (tmp_path / "job.toml").write_text('argv = ["true"]\nid = "not used"\n'.replace("not used", "other"))
     file = str(tmp_path / "job.toml")
 
-    created = cluster.cli("deploy", "--id", "nightly", "--cron", "30 2 * * *", "--timezone", "Europe/Berlin", file)
+    created = cluster.cli("deploy", "--id", "nightly", "--cron", "30 2 * * *", "--timezone", "europe/berlin", file)
     assert created.returncode == 0, created.stderr
+    assert created.stdout.endswith("\nit is due at 02:30 every day (Europe/Berlin)\n")
     assert created.stdout.startswith("nightly: next at ")
     listed = cluster.cli("schedule", "list", check=True).stdout
     assert "30 2 * * *  Europe/Berlin  in " in listed
@@ -44,6 +45,43 @@ def test_schedules_on_the_command_line(cluster: Cluster, tmp_path: Path):
     gone = cluster.cli("schedule", "get", "nightly")
     assert (gone.returncode, "schedule nightly not found" in gone.stderr) == (3, True)
     assert cluster.client().job(run).info().state == "succeeded", "its jobs are kept"
+
+
+SMALL = """
+@tiflow.task(memory=4096, cron="30 2 1 1 * *")
+def small(): return 1
+
+@tiflow.task(recycle_after=1)
+def fresh(): return 2
+
+@tiflow.task
+def submits(): return fresh.submit().result()
+
+@tiflow.workflow
+def flow(): return small.options(memory=2048)()
+"""
+
+
+@pytest.mark.tier(2)
+def test_a_stored_app_keeps_a_memory_without_a_unit(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    client, root = cluster.client(), write_app(tmp_path, SMALL)
+    refused = cluster.cli("deploy", str(root))
+    assert 'add one, as in "4096MiB"' in refused.stderr
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr("tiflow.client.apps.code.CURRENT_RULES", OWN_KEYS)
+        earlier.setattr("tiflow.spec.options.check_memory_unit", id)
+        client.apps.deploy(root)
+    assert [client.function(f"shop/{name}").start().result() for name in ("flow", "submits")] == [1, 2]
+    status, error = Http.of(cluster).send("POST", "apps/shop/functions/fresh/start", {"options": {"memory": 512}})
+    assert (status, "512MiB" in str(error)) == (400, True)
+
+    write_app(tmp_path, SMALL.replace("4096", '"4M"'))
+    words = "schedule shop.small is due at 01:02:30 on the first day of every month (UTC)\n"
+    assert words in cluster.cli("deploy", str(root), check=True).stdout
+    client.apps.delete("shop", force=True)
 
 
 @pytest.mark.tier(2)

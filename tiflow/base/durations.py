@@ -8,17 +8,19 @@ from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 
 OFFSET_MS_MAX = 500  #: a larger difference between two clocks is reported
-_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_UNITS_MS = {"ms": 1, "s": 1_000, "sec": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
+#: a number and its unit. A capital M is refused, because other tools read it as months
+_PART = r"(\d{1,12}(?:\.\d{1,6})?)\s*((?ai:ms|sec|s|min|h|d)|m)\s*"
+DURATION = f"(?:{_PART}){{1,5}}"
 
 
 def parse_duration_ms(text: object, key: str, minimum_ms: int = 1, maximum_ms: int = 86_400_000) -> int:
-    """Parse a duration such as `500ms`, `5s`, `1.5m`, `2h` or `7d` into milliseconds."""
-    match = re.fullmatch(r"(\d{1,12}(?:\.\d{1,6})?)\s*(ms|s|m|h|d)", text.strip()) if isinstance(text, str) else None
-    if match is None:
+    """Parse a duration such as `500ms`, `5s`, `1.5m`, `5min`, `1h30m` or `7d` into milliseconds."""
+    if not isinstance(text, str) or not re.fullmatch(DURATION, text.strip()):
         raise InvalidArgument(
-            f'{key} = {show(text)}: is not a duration; write a number and a unit, for example "500ms" or "5s"'
+            f'{key} = {show(text)}: is not a duration; write a number and a unit, for example "500ms" or "1h30m"'
         )
-    duration_ms = round(float(match[1]) * _UNITS_MS[match[2]])
+    duration_ms = round(sum(float(number) * _UNITS_MS[unit.lower()] for number, unit in re.findall(_PART, text)))
     if not minimum_ms <= duration_ms <= maximum_ms:
         raise InvalidArgument(
             f"{key} = {show(text)}: must be between {show_duration(minimum_ms)} and {show_duration(maximum_ms)}"

@@ -103,7 +103,7 @@ class Broker:
         return broker_of_app(self.client, names.qualified(name, self._project))
 
     def function(self, name: str, options: dict[str, Any], texts: Described | None = None) -> NamedFunction:
-        options = check_caller_options(options)
+        options = check_caller_options(options, is_new=False)  # a queue's options come from the deployed version
         return NamedFunction(self.client, f"{self.app}/{name}", options, _texts=texts, _inherits=False)
 
     def start(self, function: str, argument: object, options: dict[str, Any], texts: Described | None = None) -> None:

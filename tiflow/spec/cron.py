@@ -11,8 +11,9 @@ hour.
 An interval, such as `@every 45m`, fires at the multiples of its length since the Unix epoch. So its times follow from
 the expression alone, and no deploy, election or clock change can move them.
 
-`cronsim` is only used to parse expressions and match dates, because its search can loop forever when clocks change.
-The search in this module visits each month of the next YEARS_MAX years at most once, and bisects the times of a day.
+`cronsim` is only used to parse and explain expressions and to match dates, because its search can loop forever when
+clocks change. The search in this module visits each month of the next YEARS_MAX years at most once, and bisects the
+times of a day.
 """
 
 import calendar
@@ -21,8 +22,9 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
+from functools import cache
 from typing import TYPE_CHECKING
-from zoneinfo import ZoneInfo
+from zoneinfo import ZoneInfo, available_timezones
 
 from tiflow.base.durations import parse_duration_ms, show_duration
 from tiflow.base.text import show
@@ -47,19 +49,25 @@ NICKNAMES = {
 }
 
 
-def normalize(cron: str) -> str:
-    """Normalize the expression of a new schedule: expand nicknames, and write 7 for a Sunday that ends a range.
+def normalize(cron: str, *, is_new: bool = True) -> str:
+    """Normalize the expression of a schedule: expand nicknames, and write 7 for a Sunday that ends a range.
 
     An interval is written in its largest unit, so that another spelling does not count as a change of the times.
 
     Raises:
-        InvalidArgument: The expression is invalid, or a step is longer than its field.
+        InvalidArgument: The expression is invalid, a step is longer than its field, or a new one is ambiguous.
     """
     if _is_interval(cron):
         return f"{EVERY} {show_duration(_interval_ms(cron))}"
     cron = NICKNAMES.get(cron.strip().lower(), cron)
     if len(cron) <= CRON_CHARS_MAX:
         cron = re.sub(r"(?i)(?<!SUN)(?<!0)-SUN", "-7", cron)
+    if is_new and len(cron.split()) == 6 and "?" in cron:
+        raise InvalidArgument(
+            f"cron = {show(cron)}: Quartz and EventBridge read six fields with a ? in different ways; write MINUTE "
+            "HOUR DAY MONTH WEEKDAY with an optional SECOND in front, * in place of ?, and weekdays by name, for "
+            'example "30 2 * * MON-FRI"'
+        )
     sizes = {"second": 60, "minute": 60, "hour": 24, "day": 31, "month": 12, "weekday": 7}
     for field, (name, size) in zip(_parse(cron).parts, sizes.items(), strict=True):
         if (step := max(map(int, re.findall(r"/([0-9]+)", field)), default=1)) > size:
@@ -68,6 +76,28 @@ def normalize(cron: str) -> str:
                 'into the next field, so list the times, or write an interval such as "@every 90m"'
             )
     return cron
+
+
+def zone_name(timezone: str) -> str:
+    """Return the name of a zone in its proper case, which every machine finds. The first call reads many files."""
+    return _zone_names().get(timezone.lower(), timezone)
+
+
+@cache
+def _zone_names() -> dict[str, str]:
+    return {name.lower(): name for name in available_timezones()}
+
+
+def in_words(cron: str, timezone: str) -> str:
+    """Say when a valid expression fires: `at 02:30 every day (Europe/Berlin)`."""
+    if _is_interval(cron):
+        return f"every {show_duration(_interval_ms(cron))}"
+    line = _parse(re.sub(r"(?i)\b(\w+)-\1/", r"\1/", cron))  # the library runs 2-2/5 as 2/5, but explains it as 2
+    if not line.day_and and (line.days >= set(range(1, 32)) or set(range(1, 7)) < line.weekdays & {*range(8)}):
+        # One field matches every day, so the other has no effect. The library would name only the other.
+        line = _parse(" ".join((*line.parts[:3], "*", line.parts[4], "*")))
+    words = line.explain()
+    return f"{words[0].lower()}{words[1:]} ({timezone})"
 
 
 def fire_times(cron: str, timezone: str, after_ms: Millis) -> Iterator[Millis]:
@@ -200,7 +230,7 @@ def _interval_ms(cron: str) -> int:
             return interval_ms
     raise InvalidArgument(
         f"cron = {show(cron)}: an interval must be whole seconds between 1s and {show_duration(INTERVAL_MS_MAX)}; "
-        'write one number and one of the units s, m, h and d, for example "@every 90m"'
+        'use the units s, m, h and d, for example "@every 45s" or "@every 1h30m"'
     )
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from tiflow.base.arguments import check_type
 from tiflow.base.counting import UNSAFE_KEYS, has_unsafe_keys
-from tiflow.base.durations import duration_ms
+from tiflow.base.durations import DURATION, duration_ms
 from tiflow.base.suggestions import suggest
 from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
@@ -25,7 +25,7 @@ from tiflow.spec.model import Python, TaskSpec
 from tiflow.spec.rules import check_fields
 
 _FIELDS = {"name": str, "concurrency": int, "rate": str, "key": str, "ordered": bool, "cost": str}
-_RATE = re.compile(r"(\d{1,15}) ?/ ?(\d[\d.]*)?(ms|[smhd])")
+_RATE = re.compile(r"(\d{1,15}) ?/ ?(\w.*)")
 _ITEM_KEY = re.compile(r"\{item(?:\.([^{}]+))?\}")
 
 
@@ -89,10 +89,12 @@ def as_table(limit: Limit) -> dict[str, Any]:
 def parse_rate(text: str, key: str) -> Rate:
     """Parse a rate such as "10/s" or "5/10s". Raises InvalidArgument."""
     match = _RATE.fullmatch(text)
-    if match is None:
+    count, window = match.groups() if match else ("", "")
+    if not window[:1].isdigit():
+        window = f"1{window}"
+    if not re.fullmatch(DURATION, window):
         raise InvalidArgument(f'{key} = {show(text)}: must be starts per duration, such as "10/s" or "5/10m"')
-    count, amount, unit = match.groups()
-    rate = Rate(int(count), duration_ms(f"{amount or 1}{unit}", key, 1, WINDOW_MS_MAX))
+    rate = Rate(int(count), duration_ms(window, key, 1, WINDOW_MS_MAX))
     check_fields(rate, f"{key}.")
     return rate
 

@@ -189,6 +189,7 @@ SURROUNDED_BATCHES = 4  #: middleware surrounds a batch, and not each of its cal
 DATA_OUTBOXES = 4  #: an outbox holds only data unless the user says otherwise
 GUARDED_ITEMS = 4  #: an item with punctuation is refused in any text of a command that has whitespace
 FAILING_EXITS = 5  #: `sys.exit(0)` is a failure. The `function` of a job file stays at the rules before this one
+MEMORY_UNITS = 5  #: a `memory` below 1 MiB needs a unit
 CURRENT_RULES = FAILING_EXITS
 
 

@@ -28,7 +28,7 @@ from tiflow.spec.model import (
     TaskSpec,
 )
 from tiflow.spec.option_kinds import CALL_KINDS, KINDS, PATHS, SCHEDULE_KINDS, TABLES, On, check_names
-from tiflow.spec.parse import parse_packages
+from tiflow.spec.parse import check_memory_unit, parse_packages
 
 Duration: TypeAlias = float | str | timedelta  #: seconds, a string such as "30s", or a timedelta
 Path: TypeAlias = str | os.PathLike[str]
@@ -41,8 +41,10 @@ FollowUp: TypeAlias = Path | Sequence[str] | JobSpec | Mapping[str, Any] | Calla
 class Options(TypedDict, total=False):
     """The options of calls and jobs. Every option can be omitted, and passing None restores its default.
 
-    A duration is a number of seconds, a string such as ``"30s"``, or a timedelta. A size is a number of bytes or a
-    string such as ``"4GiB"``.
+    A duration is a number of seconds, a timedelta, or a string such as ``"30s"`` or ``"1h30m"``, with the units
+    ``ms``, ``s`` or ``sec``, ``m`` or ``min``, ``h`` and ``d``. A size is a number of bytes or a string such as
+    ``"4GiB"``. ``"4G"`` and ``"4Gi"`` mean the same, and ``"4GB"`` is 4,000,000,000 bytes. Units may be in either
+    case, except that ``"1M"`` is not a duration.
 
     The options of a decorator are defaults, and each applies where it can, so a task with `keep` or `cron` can still
     be a step of a workflow. An option that you pass to ``.options(...)`` raises InvalidArgument if it does not apply
@@ -94,7 +96,7 @@ class Options(TypedDict, total=False):
     cpu: float | str | None
     #: The memory to reserve for each call, as a size such as ``"4GiB"``. By default, no memory is reserved. The
     #: reservation decides where the call fits, and a worker process that outgrows it is replaced between calls.
-    #: Use `ulimits` to stop calls that use too much memory.
+    #: Use `ulimits` to stop calls that use too much memory. A size below 1 MiB needs a unit.
     memory: int | str | None
     #: The number of GPUs to assign to each call: a whole number of devices, or a fraction of one device such as
     #: ``0.25``. Different functions that reserve a GPU never share a worker process. The default is 0.
@@ -343,7 +345,9 @@ WORKFLOW = Place(
 DEPLOY = WORKFLOW._replace(options=_applying(On.WORKFLOW | On.DEPLOY))
 
 
-def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[str], str] = str) -> dict[str, Any]:
+def check_options(
+    options: Mapping[str, Any], place: Place, key_of: Callable[[str], str] = str, *, is_new: bool = True
+) -> dict[str, Any]:
     """Check options, and return those that are not None.
 
     The values are returned in the form that they take in a job file: paths and exception types become strings,
@@ -352,6 +356,7 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
 
     Args:
         key_of: Returns the name of an option as the user wrote it, for errors.
+        is_new: False if the options may come from a stored version or an outbox, which newer refusals must not stop.
 
     Raises:
         TypeError: An option name is unknown.
@@ -385,6 +390,8 @@ def check_options(options: Mapping[str, Any], place: Place, key_of: Callable[[st
             KINDS[name].value.parse(value, key)
         given[name] = value
     _check_together(given, place, key_of)
+    if is_new:
+        check_memory_unit(given)
     return given
 
 

@@ -7,12 +7,14 @@ from decimal import Decimal
 from typing import Any
 
 from tiflow.base.paths import absolute
-from tiflow.base.sizes import SIZE_UNITS
+from tiflow.base.sizes import parse_bytes
+from tiflow.base.startup import if_imported
 from tiflow.base.text import parse_pairs, show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.model import (
     AMOUNT_MAX,
     LABEL_CHARS_MAX,
+    MEMORY_UNITS,
     Packages,
     Selector,
 )
@@ -52,6 +54,8 @@ def parse_resources(amounts: Mapping[str, Any], key: str) -> dict[str, int]:
 
 def parse_amount(name: str, value: Any, key: str) -> int:
     """Parse the amount of one resource."""
+    if name == "memory":
+        return parse_bytes(str(value), key, 1, AMOUNT_MAX)
     whole, part, remedy = _AMOUNTS.get(name, (1, {}, "write a whole number"))
     match = re.fullmatch(r"(\d{1,16})(\.\d{1,9})?\s*([A-Za-z]*)", str(value).strip())
     unit = match[3] if match else ""
@@ -76,8 +80,19 @@ def parse_amount(name: str, value: Any, key: str) -> int:
 _AMOUNTS: dict[str, tuple[int, dict[str, int], str]] = {
     "cpu": (1_000, {"m": 1}, 'write cores, for example 0.5, or thousandths, for example "500m"'),
     "gpu": (1_000, {}, "write a number of devices, or a part of one device, for example 0.25"),
-    "memory": (1, SIZE_UNITS, 'write bytes, or a number and a unit, for example "512MiB" or "2GB"'),
 }
+
+
+def check_memory_unit(options: Mapping[str, Any]) -> None:
+    """Refuse a `memory` that was probably meant in megabytes, unless the running code was stored before that rule."""
+    resources = options.get("resources")
+    value = resources.get("memory") if isinstance(resources, Mapping) else None
+    text = str(options.get("memory", value)).strip()
+    if not re.fullmatch(r"\d{1,16}(\.\d+)?", text) or float(text) >= 1 << 20:
+        return
+    follows = if_imported("tiflow.python.running", "follows")  # of a higher layer, which every worker has imported
+    if follows is None or follows(MEMORY_UNITS):
+        raise InvalidArgument(f'memory = {text}: a number without a unit means bytes; add one, as in "{text}MiB"')
 
 
 def parse_labels(pairs: Iterable[str], key: str) -> dict[str, str]:

@@ -190,9 +190,11 @@ class Deployment(Struct, frozen=True):
     withdrawn_workflows: int = 0
     moved: tuple[ChangedJob, ...] = ()  #: the runs that a rollback has moved to `version`, each with its children
     not_moved: tuple[RefusedJob, ...] = ()  #: the runs that a rollback could not move, with reasons and remedies
+    #: the name of each schedule of the version, with its times in words; empty if nothing was deployed
+    schedules: tuple[tuple[str, str], ...] = ()
 
     # see `digests._record_values`
-    __added_fields__ = ("project", "withdrawn_workflows", "moved", "not_moved")
+    __added_fields__ = ("project", "withdrawn_workflows", "moved", "not_moved", "schedules")
 
 
 #: These words are in each warning of a deploy that only concerns the workflows of other versions.

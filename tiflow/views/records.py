@@ -463,6 +463,9 @@ class ScheduleInfo(Struct, frozen=True):
     function: str = ""  #: function that the runs call, as in `JobInfo.function`
     #: states of the steps of recent runs. Only `tiflow schedule get` sets it; in Python, call `client.schedules.grid`
     grid: ScheduleGrid | None = None
+    when: str = ""  #: the times in words, such as "at 02:30 every day (UTC)"; only from `create` and `get`
+
+    __added_fields__ = ("when",)  # see `digests._record_values`
 
 
 class TaskInfo(Struct, frozen=True):

@@ -4,8 +4,11 @@ from hypothesis import strategies as st
 
 from tiflow.base.addresses import format_address, is_loopback, parse_address, parse_addresses
 from tiflow.base.durations import parse_duration_ms, show_duration
+from tiflow.base.sizes import parse_bytes
 from tiflow.errors import InvalidArgument
-from tiflow.spec.parse import parse_labels
+from tiflow.spec.limit_option import parse_rate
+from tiflow.spec.limits import Rate
+from tiflow.spec.parse import parse_amount, parse_labels
 
 
 @pytest.mark.parametrize(
@@ -14,6 +17,34 @@ from tiflow.spec.parse import parse_labels
 )
 def test_a_duration_is_parsed(text: str, ms: int):
     assert parse_duration_ms(text, "key") == ms
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("1h30m", 5_400), ("1h 30min", 5_400), ("5min", 300), ("2H", 7_200), ("1m5sec", 65)]
+)
+def test_durations_and_rates_take_the_spellings_of_other_tools(text: str, seconds: int):
+    assert parse_duration_ms(text, "key") == seconds * 1_000
+    assert parse_rate(f"10/{text}", "key") == Rate(10, seconds * 1_000)
+
+
+def test_a_rate_needs_no_number_before_its_unit():
+    assert parse_rate("10/min", "key") == Rate(10, 60_000)
+    for text in ("10/", "10/5", "10/M", "10/.5s", "/min"):
+        with pytest.raises(InvalidArgument, match="must be starts per duration"):
+            parse_rate(text, "key")
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [
+        *((text, 4 << 30) for text in ("4G", "4g", "4Gi", "4 GiB", "4096M")),
+        *((text, 4 * 10**9) for text in ("4GB", "4gb")),
+        ("4.35GB", 4_350_000_000),
+        ("0.7GiB", 751_619_276),
+    ],
+)
+def test_a_size_means_the_same_in_settings_and_in_resources(text: str, size: int):
+    assert parse_bytes(text, "key") == parse_amount("memory", text, "key") == size
 
 
 @given(st.integers(1, 86_400_000))
@@ -29,6 +60,8 @@ def test_a_formatted_duration_is_parsed_to_the_same_value(ms: int):
         ("-5s", ["is not a duration"]),
         ("5 days", ["is not a duration"]),
         ("", ["is not a duration"]),
+        ("1h30", ["is not a duration"]),
+        ("1M", ["is not a duration"]),
         ("0s", ["must be between 1ms and 24h"]),
         ("25h", ["must be between 1ms and 24h"]),
     ],

@@ -12,7 +12,16 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tiflow.errors import InvalidArgument
-from tiflow.spec.cron import fire_times, last_fire_ms, next_fire_ms, normalize, run_id, runs_by_time, show_local
+from tiflow.spec.cron import (
+    fire_times,
+    in_words,
+    last_fire_ms,
+    next_fire_ms,
+    normalize,
+    run_id,
+    runs_by_time,
+    show_local,
+)
 from tiflow.spec.model import DAY_MS
 
 BERLIN = "Europe/Berlin"
@@ -208,6 +217,34 @@ def test_the_line_of_a_new_schedule_is_normalized():
     assert shown("*/90 * * * *", ms(2026, 1, 1), 1, "UTC") == ["2026-01-01 01:00:00 UTC"], "old schedules continue"
 
 
+@pytest.mark.parametrize("cron", ["0 30 2 ? * 2", "30 2 * * ? *", "30 2 * * ? 2027"])
+def test_six_fields_with_a_question_mark_are_refused(cron: str):
+    with pytest.raises(InvalidArgument, match="Quartz and EventBridge"):
+        normalize(cron)
+    assert normalize("30 2 ? * MON") == "30 2 ? * MON"
+
+
+@pytest.mark.parametrize(
+    ("cron", "words", "times"),
+    [
+        ("30 2 * * *", "at 02:30 every day (UTC)", ["01 02:30:00", "02 02:30:00"]),
+        ("30 2 * * * *", "at second 30 at minute 2 past every hour (UTC)", ["01 00:02:30", "01 01:02:30"]),
+        ("15 30 2 ? * 2", "at 02:30:15 on Tuesday (UTC)", ["06 02:30:15", "13 02:30:15"]),
+        ("0 9 1-31 * MON", "at 09:00 every day (UTC)", ["01 09:00:00", "02 09:00:00"]),
+        ("0 9 15 * 0-6", "at 09:00 every day (UTC)", ["01 09:00:00", "02 09:00:00"]),
+        (
+            "0 2-2/5 * * *",
+            "at minute 0 past every fifth hour from 2 through 23 (UTC)",
+            ["01 02:00:00", "01 07:00:00"],
+        ),
+        ("@every 1h30m", "every 90m", ["01 01:30:00", "01 03:00:00"]),
+    ],
+)
+def test_the_words_say_when_an_expression_fires(cron: str, words: str, times: list[str]):
+    assert in_words(cron, "UTC") == words
+    assert shown(cron, ms(2026, 1, 1), 2, "UTC") == [f"2026-01-{time} UTC" for time in times]
+
+
 def test_runs_are_retried_by_their_times_and_the_newest_run_of_a_time_comes_first():
     first, second = "a-20260301T000000Z", "a-20260302T000000Z"
     expected = [f"{first}_10", f"{first}_2", first, second]
@@ -228,12 +265,12 @@ def test_every_keeps_its_distance_when_clocks_change(zone: str, day: tuple[int, 
 
 def test_every_counts_from_the_epoch_and_has_one_spelling():
     assert shown("@every 7d", ms(2026, 1, 2), 1) == ["2026-01-08 01:00:00 CET"]
-    assert {normalize(one) for one in ("@every 1.5h", " @EVERY  5400s ")} == {"@every 90m"}
+    assert {normalize(one) for one in ("@every 1.5h", "@every 1h30m", " @EVERY  5400s ")} == {"@every 90m"}
     with pytest.raises(InvalidArgument, match="is not known"):
         next_fire_ms("@every 1h", "Europe/Atlantis", 0)
 
 
-@pytest.mark.parametrize("duration", ["", "45", "0s", "-5m", "1500ms", "367d", "1h30m", "1M"])
+@pytest.mark.parametrize("duration", ["", "45", "0s", "-5m", "1500ms", "367d", "1h30", "1M"])
 def test_an_invalid_interval_is_refused(duration: str):
     with pytest.raises(InvalidArgument, match=f'cron = "@every {duration}": an interval must be whole seconds'):
         normalize(f"@every {duration}")

@@ -1,20 +1,34 @@
 """The one set of options."""
 
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
 import tiflow
 from tiflow.errors import InvalidArgument
+from tiflow.python import running
 from tiflow.spec import options, placeholders
 from tiflow.spec.job_file import parse_job, with_options
-from tiflow.spec.model import DEFAULT_RETRY
+from tiflow.spec.model import DEFAULT_RETRY, OWN_KEYS, Python, TaskSpec
 from tiflow.spec.option_kinds import KINDS, Option
 from tiflow.testing import eager
 
 
 def test_each_option_has_a_check():
     assert list(options.Options.__annotations__) == list(KINDS)
+
+
+@pytest.mark.parametrize("given", [{"memory": 4096}, {"memory": "512"}, {"resources": {"memory": 0.5e3}}], ids=str)
+def test_a_small_memory_needs_a_unit_except_in_stored_code(given: dict[str, Any], monkeypatch: pytest.MonkeyPatch):
+    with pytest.raises(InvalidArgument, match="a number without a unit means bytes; add one"):
+        tiflow.task(**given)(abs)
+    with pytest.raises(InvalidArgument, match="a number without a unit means bytes; add one"):
+        parse_job({"argv": ["true"], **given}, "job.toml", None)
+    tiflow.task(memory="512KiB")(abs).options(memory=1 << 20)
+
+    monkeypatch.setattr(running, "task_spec", TaskSpec(Python("old:workflow", rules=OWN_KEYS)))
+    tiflow.task(**given)(abs).options(**given)
 
 
 def test_a_new_option_must_decide_each_property():

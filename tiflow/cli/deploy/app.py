@@ -208,6 +208,8 @@ def print_deployment(deployment: Deployment, *, dry_run: bool = False, err: bool
     prefix = "dry run: " if dry_run else ""
     echo(f"{prefix}app {deployment.name}: version {deployment.version} ({outcome})", err=err)
     _print_changes(deployment.commit, deployment.changes, err=err)
+    for name, times in deployment.schedules:
+        echo(f"schedule {name} is due {times}", err=err)
     if deployment.variables:
         echo(f"tasks get only these environment variables: {', '.join(deployment.variables)}", err=err)
         echo("  add others with `env` or `secrets` in [tool.tiflow], or with `pass-env` on the executors", err=err)

@@ -121,6 +121,8 @@ def deploy(
         print_schedule(schedule)
     else:
         echo(f"{schedule.name}: {next_run(schedule)}")
+        if schedule.when:  # an older master does not send it
+            echo(f"it is due {schedule.when}")
 
 
 def _deploy_app(path: str, environment: str, project: str, *, dry_run: bool, force: bool) -> None:

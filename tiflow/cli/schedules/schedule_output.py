@@ -58,6 +58,7 @@ def print_schedule(info: ScheduleInfo) -> None:
             ("app", info.app),
             ("function", info.function),
             ("cron", f"{info.cron} ({info.timezone})"),
+            ("due", info.when),
             ("overlap", info.overlap),
             ("missed", info.missed),
             ("on-failure", info.on_failure),

@@ -124,7 +124,7 @@ class Templates:
         upload = Upload(self.blobs, project, is_deferred=True)
         work, attachments = self._work(owner.work.path, owner.work.program, upload)
         # the leader counts the calls for the app's function by name
-        work = replace(work, function=name, main=main, identity=identity)
+        work = replace(work, function=name, main=main, identity=identity, rules=owner.work.rules)
         task = dependent_task_spec(owner, work, options)
         task = replace(task, attachments=(*attachments, *task.attachments))
         return _remember(self._complete, key, _checked(name, task, upload if attachments else None, options))

@@ -123,7 +123,7 @@ def _with_defaults(function: AppFunction, project: str, wall_ms: Millis) -> AppF
     timing = function.timing
     if timing is not None:
         try:
-            timing = replace(timing, cron=cron.normalize(timing.cron))
+            timing = replace(timing, cron=cron.normalize(timing.cron), timezone=cron.zone_name(timing.timezone))
             cron.next_fire_ms(timing.cron, timing.timezone, wall_ms)
         except InvalidArgument as error:
             raise InvalidArgument(f"{function.target[:300]}: {error}") from None

@@ -103,6 +103,7 @@ class AppService:
         name, version, previous = request.name, admitted.version, _replaced_version(state, request)
         changed_parts = await offload(lambda: changes(previous, admitted))
         summary = await offload(lambda: app_views.encode_summary(changed_parts))
+        schedules = await offload(lambda: tuple(app_views.schedules_in_words(admitted)))
         is_rollback = isinstance(request, RollbackApp)
         old = previous.version if previous else None
         job_index = self._context.job_index
@@ -120,7 +121,8 @@ class AppService:
             await self._proposer.propose(deploy)
         commit, project = admitted.release.commit, admitted.release.project
         old_id = old.id if old else ""
-        return Deployment(name, version.id, old_id, changed_parts, warnings, older, commit=commit, project=project)
+        done = Deployment(name, version.id, old_id, changed_parts, warnings, older, commit=commit, project=project)
+        return replace(done, schedules=schedules)
 
     async def pause_app(self, request: PauseApp, caller: Caller) -> AppInfo:
         await self._proposer.propose(app_versions.set_paused, request.name, is_paused=True)

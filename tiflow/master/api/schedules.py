@@ -32,7 +32,7 @@ from tiflow.sched.actions.schedules.definitions import find_schedule
 from tiflow.sched.state.schedules import Schedule
 from tiflow.sched.state.state import State
 from tiflow.security.principal import Caller
-from tiflow.spec.cron import fire_times
+from tiflow.spec.cron import fire_times, in_words, zone_name
 from tiflow.spec.deployed.apps import Timing
 from tiflow.spec.model import TOKEN_CHARS_MAX, Millis
 from tiflow.spec.rules import InProject, Length, check_fields
@@ -51,7 +51,9 @@ class ScheduleService:
         self._grids = Grids(context.machine)
 
     async def create_schedule(self, request: CreateSchedule, caller: Caller) -> ScheduleInfo:
-        timing = Timing(request.cron, request.timezone, request.overlap, request.missed)
+        timing = Timing(
+            request.cron, await offload(lambda: zone_name(request.timezone)), request.overlap, request.missed
+        )
         InProject(NAME_CHARS_MAX).check("name", request.name)
         Length(1, TOKEN_CHARS_MAX).check("token", request.token)
         check_fields(timing)
@@ -72,7 +74,7 @@ class ScheduleService:
             schedule = definitions.put_schedule(state, new, replaces=request.replaces, is_paused=request.paused)
             return schedule_info(state, schedule)
 
-        info = await self._run(put, dry_run=request.dry_run)
+        info = _with_words(await self._run(put, dry_run=request.dry_run))
         if request.dry_run:
             return await _with_times(info, self._proposer.wall_ms() + 1, DRY_RUN_TIMES)
         return info
@@ -85,7 +87,7 @@ class ScheduleService:
     async def get_schedule(self, request: GetSchedule, caller: Caller) -> ScheduleInfo:
         """Return a schedule with its next run times, at most TIMES_MAX."""
         state = await self._context.read()
-        info = schedule_info(state, find_schedule(state, request.name))
+        info = _with_words(schedule_info(state, find_schedule(state, request.name)))
         if info.next_at_ms is None:
             return info
         return await _with_times(info, info.next_at_ms, request.times)
@@ -159,6 +161,10 @@ class ScheduleService:
         await self._proposer.propose(backfills.stop, request.name)
         state = self._context.state
         return schedule_info(state, find_schedule(state, request.name))
+
+
+def _with_words(info: ScheduleInfo) -> ScheduleInfo:
+    return replace(info, when=in_words(info.cron, info.timezone))
 
 
 async def _with_times(info: ScheduleInfo, from_ms: Millis, count: int) -> ScheduleInfo:

@@ -66,10 +66,10 @@ def traveling(given: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
     return {}
 
 
-def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
+def check_caller_options(options: Mapping[str, Any], *, is_new: bool = True) -> dict[str, Any]:
     """Check options as far as possible without knowing the function, and return them as JSON values.
 
-    None is preserved, because it resets the decorator's option to the default.
+    None is preserved, because it resets the decorator's option to the default. See `check_options` for `is_new`.
 
     Raises:
         TypeError: An option name is unknown.
@@ -89,7 +89,7 @@ def check_caller_options(options: Mapping[str, Any]) -> dict[str, Any]:
     for name in MERGED:
         if name in options and options[name] is None:
             raise InvalidArgument(f"{name} = None: a call by name can only add entries; remove it")
-    given = check_options(options, BY_NAME)
+    given = check_options(options, BY_NAME, is_new=is_new)
     for name in FOLLOW_UPS:
         if name in given:
             given[name] = plain(given[name], name)
@@ -137,13 +137,13 @@ def _checked(spec: JobSpec, options: Mapping[str, Any]) -> dict[str, Any]:
         if name in options:
             raise InvalidArgument(f"{name}: is a field of the request, not an option")
     try:
-        options = check_caller_options(options)
+        options = check_caller_options(options, is_new=False)  # only the sender knows whether they are new
     except TypeError as error:
         raise InvalidArgument(f"options: {error}") from None
     if spec.is_workflow:
-        return check_options(options, WORKFLOW)
+        return check_options(options, WORKFLOW, is_new=False)
     has_retries = spec.task.retry.attempts not in (None, 1)
-    return check_options(options, START._replace(is_retried=has_retries and "retries" not in options))
+    return check_options(options, START._replace(is_retried=has_retries and "retries" not in options), is_new=False)
 
 
 def recorded(call: CallDetails, options: Mapping[str, Any], given: Mapping[str, Any]) -> CallDetails:

@@ -13,6 +13,7 @@ from tiflow.rpc.api.arguments import JsonArguments
 from tiflow.rpc.api.jobs import GetJob
 from tiflow.rpc.api.starts import StartCall
 from tiflow.spec import names
+from tiflow.spec.parse import check_memory_unit
 from tiflow.views.records import JobInfo
 from tiflow.web.engine import JobResponse, job_view
 from tiflow.web.handlers import jobs
@@ -63,6 +64,7 @@ async def start_function(call: RouteRequest) -> JobWithResult:
 async def start_call(call: RouteRequest, function: str, arguments: RawArguments, options: dict[str, Any]) -> JobInfo:
     """Start APP/FUNCTION. Raises TiflowError."""
     options = {name.replace("-", "_"): value for name, value in options.items()}
+    check_memory_unit(options)
     id, project = _take_name(options, "id"), _take_name(options, "project")
     if project and names.project_in(function, project) != project:
         raise InvalidArgument(f"project = {project!r}: differs from the project of {function[:200]}; remove it")

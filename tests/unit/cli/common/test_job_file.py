@@ -260,9 +260,9 @@ def test_the_examples_are_good(name: str):
         ),
         (
             "argv = ['a']\nresources = {memory = '1 XB'}",
-            'resources.memory = "1 XB": is not an amount of memory; write',
+            'resources.memory = "1 XB": is not a size; write',
         ),
-        ("argv = ['a']\nresources = {memory = '9999999GB'}", "must be greater than 0 and at most 9007199254740992"),
+        ("argv = ['a']\nresources = {memory = '9999999GB'}", "must be between 1B and 8192TiB"),
         (
             "argv = ['a']\nresources = {seats = 0.5}",
             "resources.seats = 0.5: is not an amount of seats; write a whole number",
@@ -319,7 +319,7 @@ def test_where_a_job_runs(tmp_path: Path):
     """
     spread = """
         argv = ["b"]
-        resources = { cpu = "250m", memory = 1_000, gpu = "2" }
+        resources = { cpu = "250m", memory = "1000B", gpu = "2" }
         placement = { spread-over = "zone", max-per-executor = 2 }
     """
 

@@ -113,5 +113,5 @@ def test_the_habits_of_celery_get_their_translation():
         tiflow.task(abs).delay(1)
     with pytest.raises(TypeError, match=r"tiflow\.current"):
         tiflow.task(bind=True)(abs)
-    with pytest.raises(InvalidArgument, match='"10/min": must be starts per duration'):
-        tiflow.Limit("mail", rate="10/min")
+    with pytest.raises(InvalidArgument, match='"10/month": must be starts per duration'):
+        tiflow.Limit("mail", rate="10/month")

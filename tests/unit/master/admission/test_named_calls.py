@@ -1,5 +1,6 @@
 """Apps become templates, and calls by name follow the current version with the caller's options on top."""
 
+from functools import partial
 from typing import Any, get_args
 from unittest.mock import Mock
 
@@ -414,6 +415,31 @@ def test_other_arguments_join_only_on_request_or_in_a_stored_version(rules, decl
     deploy(cluster, str(rules), TaskSpec(Python("", (".",), rules=rules)), send=send)
 
     assert (call(cluster).uid == call(cluster, BOB, **options).uid) == joins
+
+
+def test_a_memory_without_a_unit_is_accepted_from_stored_code_and_outboxes():
+    cluster = Cluster()
+    deploy(cluster)
+
+    assert task_spec_of(cluster, call(cluster, memory=4096)).resources == {"memory": 4096}
+
+
+def test_a_stored_cron_line_that_is_now_refused_returns_with_a_rollback(monkeypatch: pytest.MonkeyPatch):
+    cluster = Cluster()
+    send = replace(function(), timing=Timing("0 30 2 ? * 2", "europe/berlin"))
+    with pytest.raises(InvalidArgument, match="Quartz"):
+        deploy(cluster, send=send)
+    with monkeypatch.context() as earlier:
+        earlier.setattr("tiflow.spec.cron.normalize", lambda cron, **_: cron)
+        deploy(cluster, "a", send=send)
+    deploy(cluster, "b")
+
+    stored = apps.stored_version(cluster.state, "shop", "a" * 12)
+    cluster.run(partial(apps.deploy, is_rollback=True), stored, "back", cluster.state.apps["shop"].deploy, "ada")
+
+    schedule = cluster.state.schedules["shop.send"]
+    assert schedule.timing == Timing("0 30 2 ? * 2", "Europe/Berlin")
+    assert schedule.next_at_ms
 
 
 def test_an_id_never_returns_a_job_with_other_arguments():

@@ -17,7 +17,7 @@ from tiflow.master.views.job_index import JobIndex
 from tiflow.sched.state.calls import Phase
 from tiflow.sched.state.cluster import App, Deploy
 from tiflow.sched.state.state import State
-from tiflow.spec import packages
+from tiflow.spec import cron, packages
 from tiflow.spec.deployed.apps import APP_VARIABLE, AppFunction, AppVersion, app_of, schedule_name
 from tiflow.spec.deployed.signatures import signature_text
 from tiflow.spec.limits import LimitSpec
@@ -29,7 +29,9 @@ SUMMARY_BYTES_MAX = 4_096  #: of the changes that the history keeps for one depl
 CHANGE_CHARS_MAX = 300  #: of the name and of the detail of a change
 
 #: Matches the JSON of a number, a switch, a duration or a size. Other values of options may be secret.
-_is_plain_value = re.compile(rb'[\d.e+-]{1,20}|true|false|null|"[\d.]{1,12} ?[A-Za-z]{1,3}"').fullmatch
+_is_plain_value = re.compile(
+    rb'[\d.e+-]{1,20}|true|false|null|"(\d{1,4}[dhm] ?){,3}[\d.]{1,12} ?[A-Za-z]{1,3}"'
+).fullmatch
 _decode_files = msgpack.Decoder(dict[str, str]).decode
 decode_summary = msgpack.Decoder(tuple[tuple[Change, ...], int]).decode
 
@@ -73,6 +75,13 @@ def running_calls(state: State) -> Counter[str]:
             template = state.index.current[function]
             running[app_of(payloads.task_spec_of_template(state, template), template.project)] += count
     return running
+
+
+def schedules_in_words(admitted: AdmittedVersion) -> Iterator[tuple[str, str]]:
+    """Yield `Deployment.schedules`."""
+    for name, function in admitted.version.functions.items():
+        if timing := function.timing:
+            yield schedule_name(bare(admitted.release.app), name), cron.in_words(timing.cron, timing.timezone)
 
 
 def function_info(name: str, function: AppFunction) -> FunctionInfo:

@@ -133,7 +133,8 @@ def follow_app(state: State, app: str, old_functions: Iterable[str]) -> None:
 
 def _store(state: State, new: Schedule, level: Level) -> Schedule:
     wall_ms = state.clock.wall_ms
-    timing = replace(new.timing, cron=cron.normalize(new.timing.cron))
+    # The schedule of an app was checked when its version was admitted, and may return with a rollback.
+    timing = replace(new.timing, cron=cron.normalize(new.timing.cron, is_new=not new.app))
     cron.next_fire_ms(timing.cron, timing.timezone, wall_ms)  # refuses a line that never fires
     ordered_limits.check_schedule(state, new.request)
     request_bytes = len(msgpack.encode(new.request))
