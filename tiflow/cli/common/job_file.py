@@ -2,14 +2,16 @@
 
 import os
 import re
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from tiflow.cli.common.names import PROJECT
+from tiflow.cli.common.output import note
 from tiflow.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -62,6 +64,38 @@ def _target(text: str) -> str:
 def load(file: str, id: str = "", project: str = "", sets: Iterable[str] = ()) -> "tuple[JobSpec, str]":
     """Read a job file, and apply --id, --project and --set. See `parse`."""
     return parse(read(file, sets), file, id, project)
+
+
+def load_for_now(file: str, id: str, project: str, sets: Iterable[str]) -> "tuple[JobSpec, str]":
+    """Like `load`, but a file with `cron` becomes a single run, with its placeholders filled for the present time."""
+    tree = read(file, ())  # only once, because the file may be a pipe
+    if "cron" not in tree:
+        return parse(with_sets(tree, sets), file, id, project)
+
+    from tiflow.spec import cron, follow_ups, model, option_kinds, options, placeholders
+
+    tree.pop("id", None)  # it names the schedule, and would allow only one trial
+    with_sets(tree, sets)
+    timing = options.check_options({key: tree.pop(key, None) for key in option_kinds.SCHEDULE_KINDS}, options.DEPLOY)
+    zone = timing.get("timezone") or "UTC"
+    now = model.ScheduledTime(cron.iso_local(int(time.time() * 1_000), zone), zone)
+    spec, project = parse(tree, file, id, project)
+    note(f"running {file} once, for {now.local}; `tiflow deploy {file}` creates its schedule")
+    return follow_ups.changed(spec, partial(_filled, fill=partial(placeholders.fill_time, scheduled=now))), project
+
+
+def _filled(job: "JobSpec", fill: Callable[[str], str]) -> "JobSpec":
+    """Fill the texts in which a run gets its scheduled time. A client cannot give the job itself such a time."""
+    from msgspec.structs import replace
+
+    from tiflow.spec.model import Command
+
+    task, work = job.task, job.task.work
+    if isinstance(work, Command):
+        work = replace(work, argv=tuple(map(fill, work.argv)), cwd=fill(work.cwd), stdin=fill(work.stdin))
+        task = replace(task, work=work, env={name: fill(value) for name, value in task.env.items()})
+    task = replace(task, items_glob=fill(task.items_glob), items_file=fill(task.items_file))
+    return replace(job, task=replace(task, outputs=tuple(map(fill, task.outputs))))
 
 
 def read(file: str, sets: Iterable[str]) -> dict[str, Any]:

@@ -72,6 +72,8 @@ def run(
 
     A COMMAND runs without a shell, and its output is printed while it runs.
 
+    A FILE with `cron` runs once, as if it were scheduled for now. Only `tiflow deploy` creates its schedule.
+
     --from ID runs all tasks of an earlier job again.
 
     --schedule waits for the schedule's earlier runs, and works even if it is paused. A FUNCTION that has a cron
@@ -110,8 +112,10 @@ def run(
     with open_results(output) as results_file:
         if is_command or is_file:
             source = "command" if is_command else words[0]
-            tree = _command_tree(after_dashes, sets) if is_command else job_file.read(source, sets)
-            spec, project = job_file.parse(tree, source, job_id, project)
+            if is_command:
+                spec, project = job_file.parse(_command_tree(after_dashes, sets), source, job_id, project)
+            else:
+                spec, project = job_file.load_for_now(source, job_id, project, sets)
             spec = _with_items(spec)
             with job_file.errors_name(source):
                 if dry_run:

@@ -6,7 +6,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.cli.common.job_file import errors_name
+from tiflow.cli.common.job_file import errors_name, load_for_now
 from tiflow.client.shipping.checks import check
 from tiflow.errors import InvalidArgument
 from tiflow.spec.data.sources import with_items
@@ -361,3 +361,32 @@ def test_errors_in_on_failure_name_the_key_but_not_the_url(tmp_path: Path, value
 def test_a_pipeline_in_a_job_file_is_referred_to_workflows(tmp_path: Path, text: str, key: str):
     with pytest.raises(InvalidArgument, match=f"job.toml: unknown key {key} = .*write a pipeline as a workflow$"):
         load_job(write(tmp_path, f"{text}\nargv = ['true']"))
+
+
+def test_a_file_with_cron_is_tried_for_now_in_its_time_zone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("time.time", lambda: 1_795_563_000.0)  # 2026-11-24T23:30:00Z
+    text = """
+        id = "nightly"
+        cron = "30 2 * * *"
+        timezone = "Europe/Berlin"
+        overlap = "allow"
+        argv = ["echo", "{scheduled_at}", "{item}"]
+        env.DAY = "{scheduled_date}"
+        items-glob = "{scheduled_date}/*.csv"
+        outputs = ["{scheduled_date}.csv"]
+        on-success = ["echo", "{scheduled_date}"]
+    """
+    file = write(tmp_path, text)
+
+    spec, _ = load_for_now(file, "", "", ())
+    other, _ = load_for_now(file, "trial", "", ["timezone=UTC"])
+
+    assert (spec.id, spec.task.work.argv) == ("", ("echo", "2026-11-25T00:30:00+01:00", "{item}"))
+    assert spec.task.items_glob.endswith("/2026-11-25/*.csv")
+    assert spec.task.outputs == ("2026-11-25.csv",)
+    assert spec.on_success.task.work.argv == ("echo", "2026-11-25")
+    assert (other.id, other.task.env) == ("trial", {"DAY": "2026-11-24"})
+    with pytest.raises(InvalidArgument, match="Mars/Base"):
+        load_for_now(file, "", "", ["timezone=Mars/Base"])
+    with pytest.raises(InvalidArgument, match="cron"):  # only the file can have a schedule
+        load_for_now(write(tmp_path, 'argv = ["true"]'), "", "", ["cron=@daily"])
