@@ -1,6 +1,7 @@
 """A command line for each command, with the type of its JSON. They work in this order on a new cluster."""
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any, NamedTuple, TypedDict
 
 from tests.support.cluster import Cluster, eventually
@@ -43,6 +44,15 @@ class Line(NamedTuple):
     stdin: str | None = None
 
 
+class _Task(records.TaskInfo, frozen=True):
+    whole_item: Any = None
+
+
+@dataclass(frozen=True)
+class _File(TaskFile):
+    item: Any
+
+
 def _keys(**types: Any) -> Any:
     return TypedDict("Keys", types)  # type: ignore[operator]
 
@@ -61,14 +71,14 @@ LINES = (
     Line("job list --state succeeded,failed --sort took", list[_Job]),
     Line("job get bad", attempts.JobDetails),
     Line("job get good --spec", JobDescription),
-    Line("job tasks bad --state failed", list[records.TaskInfo]),
+    Line("job tasks bad --state failed", list[_Task]),
     Line("job history bad --task 0", attempts.JobHistory),
     Line("job history good --chart", attempts.JobHistory),
     Line("job get stuck", attempts.JobDetails),
     Line("job history good", attempts.JobHistory),
     Line("job results good", ResultRecord, is_stream=True),
     Line("job logs good --all", LogRecord, is_stream=True),
-    Line("job files good", list[TaskFile]),
+    Line("job files good", list[_File]),
     Line("job pause stuck", _Job),
     Line("job resume stuck", _Job),
     Line("job retry bad --wait", _Job, code=1),

@@ -63,7 +63,7 @@ PLAIN = re.compile(
     r"|CreateSchedule\.(cron|timezone|overlap|missed|paused)|GetSchedule\w*\.(times|columns)|StartBackfill\.(end|only)"
     r"|DeployApp\.(commit|files)|GetApp\.(deploy|against)|GetFunction\.function|SetProject\.weight"
     r"|SetLimit\.(rate|paused|key)|ReadExecutor\.(uid|method)|RaftTransfer\.to|HoldCluster\.new_masters"
-    r"|WatchEvents\.tail|GetStepValue\.number"
+    r"|WatchEvents\.tail|GetStepValue\.number|ListItems\.indexes"
     r"|InspectMaster\.address|GetTicket\.executor|KeepBlobs\.(avoid|content)|WriteBlobs\.parts|SubmitCalls\.connection"
     r"|(Program|AppVersion|Commit)\.id|AppFunction\.job|ScheduledTime\.run_id|FollowUpEvent\.(job_id|schedule)"
 )

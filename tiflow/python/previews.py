@@ -535,6 +535,15 @@ def item_text(parameters: Sequence[str], item: Raw) -> str:
     return _size_text(len(item))
 
 
+def whole_item(parameters: Sequence[str], item: Raw, describe: Callable[[Raw], str]) -> Any:
+    """Return an item for JSON, masked like its preview. An item that is large, or is no plain value, is described."""
+    with suppress(*_DAMAGED):
+        value = _decode_small(item)
+        if type(value) is not _Extension:
+            return _WholeWriter(None).convert(value, parameters[0] if parameters else "")
+    return describe(item)
+
+
 def traceback_text(exception: Result) -> str:
     """Return the shortened and masked traceback of an encoded exception, or "" if there is no traceback."""
     return printable_traceback(_traceback_in(exception))

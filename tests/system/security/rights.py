@@ -28,8 +28,8 @@ PATHS = {name: codec.path(kind) for name, kind in METHODS.items()} | {
 #: Written independently of the rights in the code, so that a slip there fails.
 #: Each role also has the methods of the roles before it.
 ALLOWED = {
-    "viewer": "List(Jobs|Tasks|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job|JobEvents"
-    "|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
+    "viewer": "List(Jobs|Tasks|Items|Steps|Schedules|Projects|Executors|ExecutorTasks)|(Get|Watch|Explain)Job"
+    "|JobEvents|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|ReadKeptLog|GetScheduleGrid|GetApp|GetCatalog|ListMessages|GetSignalTypes|GetStepValue|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
     "|ListLimits|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",

@@ -18,7 +18,7 @@ from tests.support.cluster import Cluster, eventually, leader_overview
 from tests.support.principals import issue_without_role, named
 from tests.system.security.rights import ALLOWED, PATHS, Callers, is_refused
 from tiflow.rpc.api.access import GetCaller
-from tiflow.rpc.api.attempts import GetAttempts, ListExecutorTasks, ListTasks
+from tiflow.rpc.api.attempts import GetAttempts, ListExecutorTasks, ListItems, ListTasks
 from tiflow.rpc.api.blobs import HolderRequest, KeepBlobs, RenewPins
 from tiflow.rpc.api.jobs import GetJob, ListJobs, WaitJobs, WatchJob
 from tiflow.rpc.api.methods import METHODS
@@ -212,6 +212,7 @@ def test_lists_show_only_the_own_projects_and_viewers_see_no_input(callers: Call
         GetJob(first.id, True),
         GetJob(long.id, True),
         ListTasks(first.id),
+        ListItems(first.id),
         GetAttempts(first.id, 0),
     )
     for request in inputs:

@@ -51,6 +51,7 @@ def requests_about(id: str, uid: int, executor: Any) -> Iterator[tuple[str, tupl
     for name in [
         "ListSteps",
         "ListTasks",
+        "ListItems",
         "GetErrors",
         "GetTimeline",
         "GetGrid",

@@ -18,7 +18,7 @@ from tiflow.client.client import Client
 from tiflow.errors import NotFound, TiflowError, Unavailable
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc import tiflow_pb2_grpc as rpc
-from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.attempts import ListItems, ListTasks
 from tiflow.rpc.api.blobs import KeepBlobs, ReadResult, RenewPins
 from tiflow.rpc.api.cluster import RaftStatus
 from tiflow.rpc.api.executors import ListExecutors
@@ -219,6 +219,10 @@ class FakeMaster:
     def list_tasks(self, request: ListTasks, context: Any) -> list[TaskInfo]:
         tasks = self.tasks.get(request.id, [])
         return [task for task in tasks if task.index >= request.start][: request.limit]
+
+    def list_items(self, request: ListItems, context: Any) -> dict[int, str]:
+        self.enter(request, context)
+        return {index: f"item {index}" for index in request.indexes[:600]}
 
     def read_result(self, request: ReadResult, context: Any) -> bytes:
         assert request.index is not None

@@ -612,6 +612,32 @@ def test_tasks_without_a_row_have_the_state_that_the_master_returns(client: Clie
     assert states == {0: "succeeded", 1: "failed", 2: "canceled"}
 
 
+@pytest.mark.parametrize("ordered", [True, False])
+def test_the_items_of_results_take_a_request_per_block(client: Client, master: Any, ordered: bool):
+    master.add_job("a", 2_000)
+    master.change("a", is_map=True)
+    for start in range(1_990, 0, -50):  # the other tasks have no row
+        master.add_row("a", start, start + 1, values("x"))
+    master.end("a", succeeded=2_000)
+
+    results = list(client.job("a").results(details=True, ordered=ordered))
+
+    assert sorted((one.index, one.item) for one in results) == [(index, f"item {index}") for index in range(2_000)]
+    assert master.calls.count("ListItems") == 4
+    assert len(list(client.job("a").results())) == 2_000
+    assert master.calls.count("ListItems") == 4
+
+
+def test_results_have_no_items_if_the_master_does_not_know_the_request(client: Client, master: Any):
+    master.add_job("a", 2)
+    master.change("a", is_map=True)
+    master.end("a", succeeded=2)
+    job = client.job("a")
+    master.list_items = lambda request, context: context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found")
+
+    assert [(one.ok, one.item) for one in job.results(details=True)] == [(True, None)] * 2
+
+
 def test_the_results_of_submitted_calls_are_read_while_their_job_grows(client: Client, master: Any):
     master.add_job("c", 1)
     rows = client.job("c").results(details=True)

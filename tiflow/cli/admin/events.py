@@ -7,7 +7,7 @@ import click
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
-from tiflow.cli.common.options import given
+from tiflow.cli.common.options import given, list_limit
 from tiflow.cli.common.output import echo_parts, end_with_reader, is_wide, note, print_data, print_record, when
 from tiflow.spec.model import DEFAULT_PROJECT
 from tiflow.views.events import ClusterEvent
@@ -22,14 +22,14 @@ _LEVELS = {
 @command(follows=True)
 @click.option("-f", "--follow", is_flag=True, help="Keep showing new events until Ctrl-C.")
 @click.option("--job", multiple=True, type=JOB, metavar="ID", help="Only the events of this job; may be repeated.")
-@click.option(
-    "--tail", default=100, type=click.IntRange(0, 10_000), metavar="N", help="Number of past events. Default: 100."
-)
-def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
+@click.option("--tail", type=click.IntRange(0, 10_000), metavar="N", help="Number of past events. Default: 100.")
+def events(follow: bool, job: tuple[str, ...], tail: int | None) -> None:
     """Show recent events of jobs, executors, schedules and the leader.
 
     This works even without a leader, because each master keeps the last 10,000 events in memory. For the full history
     of a job, however old, use `tiflow job history ID`.
+
+    Without --follow, output for programs includes all of these events by default.
 
     If the master fails during --follow, the command continues with another master, without losing or repeating
     events. If that is not possible, it shows a `reset` event.
@@ -39,6 +39,8 @@ def events(follow: bool, job: tuple[str, ...], tail: int) -> None:
       tiflow events -f
       tiflow events -f --tail 0 --job nightly -o jsonl
     """
+    if tail is None:
+        tail = 100 if follow else min(list_limit(None), 10_000)
     stream = connect().admin.cluster_events(job=job, tail=tail, follow=follow)
     if follow:
         end_with_reader()

@@ -1,5 +1,6 @@
 """The options that many commands share. They may come before or after the name of the command."""
 
+import sys
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,6 +35,12 @@ def given() -> CommonOptions:
     """Return the options of the current command, or the defaults outside of a command."""
     context = click.get_current_context(silent=True)
     return CommonOptions() if context is None else context.ensure_object(CommonOptions)
+
+
+def list_limit(limit: int | None) -> int:
+    """Return how many entries a list shows, given its --limit. By default, a program gets all of them."""
+    is_table = given().format in ("table", "wide") and not given().quiet
+    return 100 if limit is None and is_table else limit or sys.maxsize
 
 
 def _option(field: str, *names: str, means: str = "", **settings: Any) -> click.Option:
@@ -122,6 +129,9 @@ CONNECTION = (
     _option("key_path", "--key-path", metavar="FILE", help="Private key of your certificate (PEM)."),
 )
 
+limit_option = click.option(
+    "--limit", type=click.IntRange(0), metavar="N", help="Show only N; 0: all. Default: 100 in a table, else all."
+)
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
 timeout_option = click.option(
     "--timeout",

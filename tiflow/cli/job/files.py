@@ -1,6 +1,7 @@
 """`tiflow job files`."""
 
 from collections.abc import Callable, Iterable
+from dataclasses import asdict
 from pathlib import Path
 
 import click
@@ -13,6 +14,8 @@ from tiflow.cli.common.options import given
 from tiflow.cli.common.output import echo, plural, print_data, print_table
 from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.common.tasks import TASK
+from tiflow.cli.job.task_list import items_of
+from tiflow.cli.job.text import item_cell
 from tiflow.errors import FailedPrecondition
 
 
@@ -32,6 +35,8 @@ def files(job_id: str, task: int | None, directory: str | None) -> int:
     A job keeps the files that match its `outputs`, for example outputs = ["*.csv"], until it is deleted. The exit
     code is 1 if an executor that stores some of these files does not respond.
 
+    The list names the item of each file's task. With --to, -o jsonl prints this list too.
+
     \b
     Examples:
       tiflow job files nightly
@@ -40,11 +45,11 @@ def files(job_id: str, task: int | None, directory: str | None) -> int:
     from tiflow.client.display.progress_bar import ProgressBar
 
     job = connect().job(job_id)
-    found = job.files()
+    found, info = job.files(), job.info()
     chosen = tuple(one for one in found if task in (None, one.index))
     total_bytes = sum(one.size_bytes for one in chosen)
     if directory is not None:
-        alone, done_bytes = job.info().total == 1, 0
+        alone, done_bytes = info.total == 1, 0
 
         def advance(size_bytes: int) -> None:
             nonlocal done_bytes
@@ -56,13 +61,18 @@ def files(job_id: str, task: int | None, directory: str | None) -> int:
                 _save(one.path_below(Path(directory), alone=alone), one.read(), advance)
     for line in found.missing:
         echo(line, err=True)
-    if print_data(chosen, (f"{one.index}/{one.name}" for one in chosen)):
+    items = items_of(job, info, sorted({one.index for one in chosen}))
+    records = [asdict(one) | {"item": items.get(one.index)} for one in chosen]
+    if print_data(records, (f"{one.index}/{one.name}" for one in chosen)):
         pass
     elif directory is not None:
         echo(f"copied {plural(len(chosen), 'file')} ({size(total_bytes)}) to {directory}")
     else:
-        rows = [(one.index, one.name, size(one.size_bytes), one.executor) for one in chosen]
-        print_table(("TASK", "FILE", "SIZE", "EXECUTOR"), rows)
+        rows = [
+            (one.index, one.name, size(one.size_bytes), one.executor, item_cell(items.get(one.index)))
+            for one in chosen
+        ]
+        print_table(("TASK", "FILE", "SIZE", "EXECUTOR", "ITEM"), rows, wide=() if items else ["ITEM"])
     return 1 if found.missing else 0
 
 

@@ -1,6 +1,5 @@
 """`tiflow job list`."""
 
-import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -8,7 +7,7 @@ import click
 
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
-from tiflow.cli.common.options import given
+from tiflow.cli.common.options import given, limit_option, list_limit
 from tiflow.cli.common.output import echo, is_wide, note, print_data, print_table, when
 from tiflow.cli.job.filters import filter_options, list_arguments, scope
 from tiflow.cli.job.text import long_cell, percent, short_progress, short_reason, took
@@ -32,13 +31,7 @@ ORDERS: dict[str, Callable[[JobInfo], Any]] = {
 @filter_options
 @click.option("--sort", type=click.Choice(list(ORDERS)), metavar="KEY", help=f"Sort by one of: {', '.join(ORDERS)}.")
 @click.option("--reverse", is_flag=True, help="Reverse the order.")
-@click.option(
-    "--limit",
-    default=100,
-    type=click.IntRange(0),
-    metavar="N",
-    help="Number of jobs to show; 0 shows all. Default: 100.",
-)
+@limit_option
 @click.option(
     "--before",
     default=0,
@@ -46,15 +39,15 @@ ORDERS: dict[str, Callable[[JobInfo], Any]] = {
     metavar="UID",
     help="Show the next page: only jobs older than UID.",
 )
-def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: Any) -> None:
+def list_(sort: str | None, reverse: bool, limit: int | None, before: int, **filters: Any) -> None:
     """List jobs, newest first, including archived ones.
 
     CALL is the function with its arguments, or the command.
 
     PROGRESS counts the tasks that succeeded or the steps that ended, or shows what a running call reports.
 
-    --sort puts the latest time or the highest number first. It sorts only the newest 1,000 matching jobs, and warns
-    if there are more. Use --limit 0 to sort all jobs.
+    --sort puts the latest time or the highest number first. With a limit, it sorts only the newest 1,000 matching
+    jobs, and warns if there are more. Use --limit 0 to sort all jobs.
 
     \b
     Examples:
@@ -64,7 +57,7 @@ def list_(sort: str | None, reverse: bool, limit: int, before: int, **filters: A
       tiflow job list --search nightly --sort took --limit 5
       tiflow job list --label team=search -o wide
     """
-    limit = limit or sys.maxsize
+    limit = list_limit(limit)
     sorts = sort not in (None, "submitted") or reverse
     fetched = max(limit, SORTED_MAX) if sorts else limit
     found = connect().jobs(limit=fetched, before_uid=before, **list_arguments(filters))

@@ -37,6 +37,8 @@ class ResultRecord(Struct, frozen=True):
     error: str
     attempt: int
     state: str
+    item: Any
+    encoding: str  #: "base64" if the value is bytes, such as output that is not UTF-8; otherwise ""
 
 
 class StepValueRecord(Struct, frozen=True):

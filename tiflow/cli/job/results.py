@@ -18,10 +18,10 @@ from tiflow.cli.common.output import echo, is_wide, json_line, note, print_recor
 from tiflow.cli.common.paths import OutputPath
 from tiflow.cli.job.records import ResultRecord
 from tiflow.cli.job.task_list import PAGE
-from tiflow.cli.job.text import cell
+from tiflow.cli.job.text import cell, item_cell
 from tiflow.client.jobs.job import Job
 from tiflow.client.jobs.results import Result
-from tiflow.errors import InvalidArgument, NotFound, TiflowError
+from tiflow.errors import InvalidArgument, TiflowError
 
 FIRST_EXPLANATION_S, NEXT_EXPLANATION_S = 1.0, 5.0
 
@@ -55,9 +55,9 @@ def results(
 ) -> int:
     """Print the results of a job, or the whole result of one step of a workflow.
 
-    Each task's result is printed as one line of JSON as soon as it is available. `-o table` waits for all results
-    instead, and shows the first 1,000 with their items. The exit code is 0 if all tasks succeeded and their results
-    could be printed, and 1 otherwise.
+    Each task's result is printed with its item as one line of JSON as soon as it is available. `-o table` waits for
+    all results instead, and shows the first 1,000. The exit code is 0 if all tasks succeeded and their results could
+    be printed, and 1 otherwise. Output that is not UTF-8 is printed in base64, and has "encoding": "base64".
 
     Python values are converted to JSON: tuples and sets become arrays, dataclasses and pydantic models become
     objects, and dates, NaN and infinities become strings. Other objects, and values whose pickle exceeds 1 MiB, can
@@ -93,7 +93,7 @@ def results(
         if file is not sys.stdout.buffer or (format := _format()) in ("json", "jsonl"):
             states = write_results(file, found)
         elif format in ("table", "wide"):
-            states = _show_first(job, found)
+            states = _show_first(found)
         else:
             states = set()
             for one in found:
@@ -109,26 +109,20 @@ def _outcome(result: Result) -> str:
     return result.state
 
 
-def _show_first(job: Job[Any], found: Iterator[Result]) -> set[str]:
+def _show_first(found: Iterator[Result]) -> set[str]:
     """Print a table of the first results. Return the outcome of the first of all results that has no value."""
     first = list(islice(found, PAGE + 1))
-    show_results(job, first[:PAGE])
+    show_results(first[:PAGE])
     if len(first) > PAGE:
         note(f"these are the first {PAGE} results; without -o, all are printed")
     return {_outcome(one) for one in islice((one for one in chain(first, found) if not one.ok), 1)}
 
 
-def show_results(job: Job[Any], found: Sequence[Result]) -> None:
+def show_results(found: Sequence[Result]) -> None:
     """Print results as a table, with their items."""
-    items: dict[int, str] = {}
-    for index in sorted(one.index for one in found):
-        if index not in items:
-            with suppress(NotFound):  # the job was deleted
-                page = job.tasks(start=index, limit=min(len(found), PAGE))
-                items |= {task.index: task.item for task in page}
     text = str if is_wide() else cell
-    rows = [(one.index, text(items.get(one.index) or "-"), _value(one, text)) for one in found]
-    print_table(("TASK", "ITEM", "RESULT"), rows, wide=() if any(items.values()) else ["ITEM"])
+    rows = [(one.index, item_cell(one.item), _value(one, text)) for one in found]
+    print_table(("TASK", "ITEM", "RESULT"), rows, wide=() if any(one.item is not None for one in found) else ["ITEM"])
 
 
 def _value(result: Result, text: Callable[[Any], str]) -> str:
@@ -168,7 +162,8 @@ def explaining(job: Job[Any]) -> Iterator[None]:
 
 
 def _record(result: Result, value: Any) -> ResultRecord:
-    return ResultRecord(result.index, value, result.error, result.attempt, result.state)
+    encoding = "base64" if isinstance(value, bytes) else ""
+    return ResultRecord(result.index, value, result.error, result.attempt, result.state, result.item, encoding)
 
 
 def _with_named_floats(result: Result) -> ResultRecord:
@@ -208,7 +203,7 @@ def write_results(file: IO[bytes], results: Iterable[Result]) -> set[str]:
             file.truncate(0)
     for result in chain(first, results):
         line = json_line(_record(result, result.value))
-        if b"null" in line and result.value is not None:
+        if line.count(b"null") > (result.item is None) and result.value is not None:
             line = json_line(_with_named_floats(result))
         file.write(line)
         if file is sys.stdout.buffer:

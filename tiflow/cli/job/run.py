@@ -266,6 +266,8 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
         (result,) = job.results(details=True, pickles=False)
         if result.ok:
             echo(json_line(result.value).decode().rstrip("\n"))
+            if isinstance(result.value, bytes):
+                echo("the result is bytes, and is printed in base64", err=True)
         elif info.state == "succeeded":
             echo(result.error, err=True)
         return result.ok
@@ -279,7 +281,7 @@ def _show_results(job: Job[Any], info: JobDetails) -> bool:
     shown = [result for result in first if result.ok or info.state == "succeeded"]
     results.close()
     if shown:
-        show_results(job, shown)
+        show_results(shown)
     if info.total > SHOWN_RESULTS and (shown or info.succeeded):
         echo(f"… {info.total} in total; see `tiflow job results {info.id}`, or use --output FILE")
     return True

@@ -2,31 +2,24 @@
 
 import time
 from bisect import bisect_left
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from typing import Any
 
 import click
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from tiflow.base.terminal import cores, size
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import EXECUTOR, JOB
-from tiflow.cli.common.options import given
-from tiflow.cli.common.output import (
-    echo,
-    is_wide,
-    note,
-    print_data,
-    print_table,
-    shows_live_values,
-    span,
-    when,
-)
-from tiflow.cli.job.text import cell_text, long_cell
+from tiflow.cli.common.options import given, limit_option, list_limit
+from tiflow.cli.common.output import echo, is_wide, note, print_data, print_table, shows_live_values, span, when
+from tiflow.cli.job.text import cell_text, item_cell, long_cell
 from tiflow.client.jobs.job import Job, placed_count
+from tiflow.client.jobs.results import read_items
 from tiflow.errors import InvalidArgument
+from tiflow.rpc.pending import finish
 from tiflow.views.attempts import Attempt
 from tiflow.views.records import JobInfo, TaskInfo
 
@@ -43,13 +36,13 @@ MEASURED = ("TOOK", "CPU", "MEMORY", "EXIT", "REASON")
     "--executor", default="", type=EXECUTOR, metavar="NAME", help="Only tasks that last ran on this executor."
 )
 @click.option("--start", default=0, type=click.IntRange(0), metavar="INDEX", help="First task to show. Default: 0.")
-@click.option(
-    "--limit", default=100, type=click.IntRange(1, PAGE), metavar="N", help="Maximum number of tasks. Default: 100."
-)
-def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit: int) -> None:
+@limit_option
+def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit: int | None) -> None:
     """List the tasks of a job.
 
     Task 0 of a workflow is its function. A step that runs in a process of its own is the task with its number.
+
+    In JSON, `item` is a short text, and `whole_item` is the item as in `tiflow job results`.
 
     Short Python tasks are measured in batches, and each shows an equal share of its batch. An EXIT of -N means that
     the task was killed by signal N.
@@ -60,6 +53,7 @@ def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit:
     \b
     Examples:
       tiflow job tasks nightly --state failed,canceled --executor e7
+      tiflow job tasks nightly --state failed -o jsonl | jq -r .whole_item
       tiflow job tasks nightly --start 500 --limit 20
     """
     words = [one.strip() for text in state for one in text.split(",")]
@@ -67,9 +61,8 @@ def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit:
     unknown = [word for word in words if word.lower() not in STATES]
     if unknown:
         raise InvalidArgument(f"--state = {unknown[0]!r}: must be one of {', '.join(STATES)}")
-    job = connect().job(job_id)
-    first_page = 1 if states or executor else limit  # with a filter, this request only validates the options
-    rows = job.tasks(start=start, limit=first_page)
+    job, limit = connect().job(job_id), list_limit(limit)
+    job.tasks(start=start, limit=1)  # this only validates the options
     info = job.info()
     if executor:
         found = each_placed_task(job, info, states, start)
@@ -78,9 +71,10 @@ def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit:
             from tiflow.views.executors import by_name, find
 
             find(by_name(connect().admin.executors()), executor)
-    elif states:
-        rows = tuple(islice(each_task(job, info, states, start, limit), limit))
-    if print_data(rows, (str(one.index) for one in rows)):
+    else:
+        rows = tuple(islice(each_task(job, info, states, start, min(limit, PAGE)), limit))
+    items = items_of(job, info, [one.index for one in rows])
+    if print_data([asdict(one) | {"whole_item": items.get(one.index)} for one in rows], (one.index for one in rows)):
         return
     placed, started, ended = _times(job, [one for one in rows if is_wide() or one.state == "running"])
     unused = () if any(one.result for one in rows) else ("RESULT",)
@@ -89,7 +83,7 @@ def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit:
         [
             (
                 one.index,
-                long_cell(one.item),
+                item_cell(item) if isinstance(item := items.get(one.index), dict | str) else long_cell(one.item),
                 f"{one.state} {cell_text(str(one.progress))}" if one.progress else one.state,
                 one.attempt or "-",
                 one.executor or "-",
@@ -110,6 +104,15 @@ def tasks(job_id: str, state: tuple[str, ...], executor: str, start: int, limit:
     last = rows[-1]
     if info.is_workflow or (limit < info.total and last.index + 1 < info.total):
         note(f"for more tasks: --start {last.index + 1}")
+
+
+def items_of(job: Job[Any], info: JobInfo, indexes: Sequence[int]) -> dict[int, Any]:
+    """Return the whole items of these tasks, except for unknown ones."""
+    items: dict[int, Any] = {}
+    for at, index in enumerate(indexes if info.is_map else ()):
+        if index not in items:
+            items |= finish(read_items(connect(), job.id, job.uid, indexes[at : at + PAGE]))
+    return {index: item for index, item in items.items() if item is not None}
 
 
 def each_task(

@@ -1,5 +1,6 @@
 """Text that several job commands print."""
 
+from tiflow.base.text import elided
 from tiflow.cli.common.output import is_wide, plural, span, when
 from tiflow.errors import escape
 from tiflow.spec.names import bare
@@ -66,6 +67,14 @@ def cell(value: object) -> str:
 def long_cell(text: str) -> str:
     """Return a table cell that is shortened unless -o wide is given, or "-" if the text is empty."""
     return (text if is_wide() else cell_text(text)) or "-"
+
+
+def item_cell(item: object) -> str:
+    """Like `long_cell`, for a whole item. The paths of one job usually differ at their ends, so these stay."""
+    if isinstance(item, dict):
+        item = ", ".join(f"{key}={value}" for key, value in item.items())
+    text = "-" if item in (None, "") else str(item)
+    return text if is_wide() else elided(" ".join(text.split()), CELL_CHARS)
 
 
 def cell_text(text: str) -> str:

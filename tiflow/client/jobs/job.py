@@ -178,14 +178,14 @@ class Job(HasFuture[R_co]):
         Args:
             ordered: Yield the values in task order. With False, yield them in the order in which the tasks finish.
             return_exceptions: Yield the exception of a task instead of raising it.
-            details: Yield a `tiflow.types.Result` for each task, with its index, its state, and its value or error.
+            details: Yield a `tiflow.types.Result` for each task, with its index, item, state, and value or error.
             pickles: Same as for `result`. With False, a value that has no JSON copy is reported as an error.
             rerun_lost: Retry the tasks whose results cannot be read. A job that has ended then reruns, and may fail.
         """
         pickles = trust.chosen(self._client, pickles)
         reader = results.JobReader(self._client, self.id, self.uid, pickles=pickles, rerun_lost=rerun_lost)
         if details:
-            return results.Results(reader.records(ordered=ordered))
+            return results.Results(reader.records_with_items(ordered=ordered))
         return results.Results(reader.values(ordered=ordered, return_exceptions=return_exceptions))
 
     def wait(self, timeout: float | str | timedelta | None = None, *, progress: bool = False) -> JobInfo:

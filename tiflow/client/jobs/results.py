@@ -4,7 +4,7 @@ import logging
 import pickle
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import wait
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -19,10 +19,10 @@ from tiflow.client.cluster.services import AnyClient
 from tiflow.client.jobs import trust
 from tiflow.client.jobs.job_list import LIST_MAX
 from tiflow.client.jobs.outcomes import FETCH_THREADS, OutcomeReader, TaskOutcome
-from tiflow.errors import CallCanceled, NotFound, TaskFailed, Unavailable
+from tiflow.errors import CallCanceled, FailedPrecondition, NotFound, TaskFailed, Unavailable
 from tiflow.python.encoding import NoJson, decode_plain
 from tiflow.python.future import Future
-from tiflow.rpc.api.attempts import ListTasks
+from tiflow.rpc.api.attempts import ITEMS_MAX, ListItems, ListTasks
 from tiflow.rpc.api.jobs import WatchJob
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.pending import (
@@ -78,6 +78,9 @@ class Result:
     #: the exception that was raised, with its own type or as a RemoteError; None after a success, crash or timeout
     exception: BaseException | None = field(compare=False)
     exit_code: int = field(compare=False)  #: see `TaskFailed.exit_code`
+    #: the task's item in a map, as JSON data with secrets masked. Python objects, several arguments and items above
+    #: 64 KiB are described as in `TaskInfo.item`. None for viewers, with `show_values=False`, and in eager mode
+    item: Any = field(default=None, compare=False)
 
     def __init__(
         self,
@@ -106,6 +109,16 @@ class Result:
         return self.state == "succeeded" and not self.error
 
 
+def read_items(
+    client: AnyClient, id: str, uid: int, indexes: Sequence[int], wait: Wait = UNLIMITED
+) -> Waiting[dict[int, Any]]:
+    """Return the items of the first index and of some others, with one request. An unknown item is None."""
+    found = {}
+    with suppress(NotFound, FailedPrecondition):  # the job was deleted, or the masters are older or eager
+        found = yield from client.services.masters.calling(ListItems(id, tuple(indexes), uid), wait=wait)
+    return found if indexes[0] in found else dict.fromkeys(indexes)
+
+
 class JobReader:
     """One pass over the results of a job. `pickles` and `rerun_lost` are as in `Job.results`.
 
@@ -123,7 +136,7 @@ class JobReader:
         wait: Wait = UNLIMITED,
         last: JobUpdate | None = None,
     ):
-        self._masters, self._id, self._uid = client.services.masters, id, uid
+        self._client, self._masters, self._id, self._uid = client, client.services.masters, id, uid
         fetcher = client.services.new_fetcher(id, uid, rerun_lost=rerun_lost, wait=wait)
         self._reader = OutcomeReader(fetcher, pickles=pickles is not False)
         self._wait = wait
@@ -153,6 +166,22 @@ class JobReader:
             self._reader.stop.set()
             if self._updates is not None:
                 self._updates.close()
+
+    def records_with_items(self, *, ordered: bool) -> Items[Result]:
+        """Like `records`. The items are read in blocks, and each is kept until its result is yielded."""
+        items: dict[int, Any] = {}
+        with closing(self.records(ordered=ordered)) as records:
+            for record in records:
+                if not isinstance(record, Pending) and self._job.is_map and self._job.type != "calls":
+                    index, first = record.index, record.index - record.index % ITEMS_MAX
+                    self._done[index] = 1  # a task without a row is not marked yet
+                    if index not in items:
+                        block = range(first, min(first + ITEMS_MAX, len(self._done)))
+                        wanted = [index, *(one for one in block if not self._done[one] and one not in items)]
+                        items |= yield from read_items(self._client, self._id, self._uid, wanted, self._wait)
+                    vars(record)["item"] = items.pop(index)
+                yield record
+                del record  # free its memory while waiting for the next one
 
     def values(self, *, ordered: bool, return_exceptions: bool) -> Items[Any]:
         """Yield the value of each task, and raise or yield the exception of a task without a value."""

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from itertools import islice
+from typing import Any
 
 import grpc
 from msgspec import msgpack
@@ -25,12 +26,20 @@ from tiflow.master.views.placed import placed_tasks
 from tiflow.master.views.tasks import LIST_MAX, list_tasks
 from tiflow.master.views.values import TaskValues
 from tiflow.rpc import tiflow_pb2 as pb
-from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetStack, GetTimeline, ListExecutorTasks, ListTasks
+from tiflow.rpc.api.attempts import (
+    GetAttempts,
+    GetErrors,
+    GetStack,
+    GetTimeline,
+    ListExecutorTasks,
+    ListItems,
+    ListTasks,
+)
 from tiflow.rpc.executor_calls import EXPECTED_UID
 from tiflow.sched.actions.executors import find_executor
 from tiflow.sched.state.calls import Call, Kind
 from tiflow.sched.state.state import State
-from tiflow.security.principal import Caller
+from tiflow.security.principal import CALLER, Caller
 from tiflow.spec.failures import cut
 from tiflow.spec.model import Command
 from tiflow.spec.names import shown
@@ -84,6 +93,12 @@ class AttemptService:
         if leader is None:
             return page
         return [usage.added_to(state, leader.sessions, job, task) async for task in in_slices(page)]
+
+    async def list_items(self, request: ListItems, caller: Caller) -> dict[int, Any]:
+        state, job = await self._find(request.id, request.uid)
+        if not caller.principal.has_role(CALLER):
+            return {}
+        return await self._pages.whole_items(job.request.project, TaskValues(state, job), request.indexes)
 
     async def get_attempts(self, request: GetAttempts, caller: Caller) -> TaskAttempts:
         state, job = await self._find(request.id, request.uid)

@@ -147,6 +147,7 @@ class Services:
             published.WatchValues: self.values.watch_values,
             call_streams.OpenCalls: self.submissions.open_calls,
             attempts.ListTasks: self.attempts.list_tasks,
+            attempts.ListItems: self.attempts.list_items,
             attempts.GetAttempts: self.attempts.get_attempts,
             attempts.GetStack: self.attempts.get_stack,
             attempts.GetTimeline: self.attempts.get_timeline,

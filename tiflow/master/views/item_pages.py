@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -16,6 +18,7 @@ from tiflow.spec.model import Attachment
 from tiflow.views.records import TaskInfo
 
 READ_S_MAX = 1.0  #: for all pages of a request
+WHOLE_S_MAX = 3.0  #: for the one page of a request for whole items
 CACHED = 2
 
 
@@ -47,6 +50,17 @@ class Pages:
             return shown
 
         return await offload(described) if found else list(tasks)
+
+    async def whole_items(self, project: str, values: TaskValues, indexes: Sequence[int]) -> dict[int, Any]:
+        """See `ListItems`. Of a list in blobs, this reads only the page with the first index."""
+        for page in values.arguments.attachments:
+            if page.role == "items" and page.start <= indexes[0] < page.stop:
+                with suppress(TimeoutError, TiflowError, ValueError):
+                    async with asyncio.timeout(WHOLE_S_MAX):
+                        items = await self._items(project, page)
+                    found = ((at, items[at - page.start]) for at in indexes if 0 <= at - page.start < len(items))
+                    return await offload(partial(values.whole, found))
+        return await offload(lambda: values.whole(values.encoded(indexes)))
 
     async def _items(self, project: str, page: Attachment) -> list[Raw]:
         key, count = Key(project, page.blob), page.stop - page.start

@@ -1,6 +1,8 @@
 """Finds the texts for the arguments and the results of jobs and tasks; see `tiflow.python.previews`."""
 
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from typing import Any
 
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
@@ -20,6 +22,8 @@ from tiflow.spec.data.items import item_text, items_slice
 from tiflow.spec.model import ITEMS_PER_BLOCK, TEXT_CHARS_MAX, Command, Python, Work
 from tiflow.views.records import JobInfo
 from tiflow.views.steps import step_result
+
+ITEMS_BYTES_MAX = 256 << 10  #: a reply with whole items ends here
 
 _decode_items = msgpack.Decoder(list[Raw]).decode
 
@@ -66,13 +70,31 @@ class TaskValues:
             return self._submitted_item(index)
         if job.kind is not Kind.MAP or not self.arguments.items:
             return payloads.preview_of(self._state, job)
+        return self.shown(self._encoded(index))
 
+    def encoded(self, indexes: Iterable[int]) -> Iterator[tuple[int, Raw]]:
+        """Yield the indexes with their items, if the job is a map whose items are not in blobs."""
+        return (
+            (index, self._encoded(index)) for index in indexes if self.arguments.items and index < self._job.count
+        )
+
+    def _encoded(self, index: int) -> Raw:
         number, offset = divmod(index, ITEMS_PER_BLOCK)
         if number != self._block_number:
             start = number * ITEMS_PER_BLOCK
-            stop = min(job.count, start + ITEMS_PER_BLOCK)
+            stop = min(self._job.count, start + ITEMS_PER_BLOCK)
             self._block_number, self._block = number, _decode_items(items_slice(self.arguments.items, start, stop))
-        return self.shown(self._block[offset])
+        return self._block[offset]
+
+    def whole(self, items: Iterable[tuple[int, Raw]]) -> dict[int, Any]:
+        """Convert the first of these items as in `Result.item`. This does not read the state."""
+        found, size_bytes = {}, 0
+        for index, item in items if self._spec.show_values else ():
+            found[index] = previews.whole_item(self.arguments.parameters, item, self.shown)
+            size_bytes += len(item)
+            if size_bytes > ITEMS_BYTES_MAX:
+                break
+        return found
 
     def _submitted_item(self, index: int) -> str:
         """Return a preview of a submitted call's arguments; "" once its client has read it, unless it failed."""
@@ -98,7 +120,8 @@ class TaskValues:
             return previews.item_text(self.arguments.parameters, item)
         if not has_more_values(item):
             with suppress(ValueError):
-                return masked_text(item_text(item)[: previews.SEARCHED_CHARS])[:TEXT_CHARS_MAX]
+                text = masked_text(item_text(item)[: previews.SEARCHED_CHARS])
+                return text if len(text) <= TEXT_CHARS_MAX else f"{text[: TEXT_CHARS_MAX - 1]}…"
         return ""
 
     def result(self, index: int, result: ResultRange) -> str:

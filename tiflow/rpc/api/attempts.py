@@ -1,6 +1,6 @@
 """Requests that read tasks and their attempts, errors and stacks."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 from msgspec import Meta
 
@@ -9,6 +9,8 @@ from tiflow.security.principal import SUBMITTER, VIEWER
 from tiflow.security.rights import Right
 from tiflow.views.attempts import ATTEMPTS_MAX, JobErrors, PlacedTask, TaskAttempts, TaskStack, Timeline
 from tiflow.views.records import TaskInfo
+
+ITEMS_MAX = 1_000  #: in one `ListItems`
 
 
 class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
@@ -19,6 +21,16 @@ class ListTasks(Request[tuple[TaskInfo, ...]], frozen=True):
     limit: Count = 100
     waiter: CallingTask | None = None
     states: Annotated[tuple[Text, ...], Meta(max_length=7)] = ()  #: only tasks in these states; (): all
+    uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+
+
+class ListItems(Request[dict[int, Any]], frozen=True):
+    """Read whole items by index, as in `Result.item`. The reply has the first one and some others, or is empty."""
+
+    right = Right(VIEWER, job="id", uid="uid")
+    reads = True
+    id: Text
+    indexes: Annotated[tuple[Count, ...], Meta(min_length=1, max_length=ITEMS_MAX)] = (0,)
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
 
 

@@ -21,6 +21,7 @@ STALE_READS = frozenset(
         jobs.GetJob,
         jobs.ListJobs,
         attempts.ListTasks,
+        attempts.ListItems,
         attempts.GetAttempts,
         attempts.GetErrors,
         attempts.GetTimeline,

@@ -5,6 +5,7 @@ import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from functools import partial
+from itertools import chain, islice
 from typing import Annotated, Any
 
 from msgspec import Meta, Raw, Struct, json, msgpack
@@ -14,6 +15,7 @@ from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.python.encoding import Pickled
 from tiflow.python.json_copy import with_named_floats
 from tiflow.rpc import tiflow_pb2 as pb
+from tiflow.rpc.api.attempts import ITEMS_MAX, ListItems
 from tiflow.rpc.api.blobs import ReadResult
 from tiflow.rpc.api.executors import ListExecutors
 from tiflow.rpc.api.jobs import WatchJob
@@ -51,6 +53,7 @@ class Line(Struct, frozen=True):
     size_bytes: int
     type: str
     value: Raw
+    item: Any
 
 
 async def get_results(call: RouteRequest) -> StreamedResponse:
@@ -76,10 +79,16 @@ async def _parts(call: RouteRequest) -> AsyncGenerator[bytes, None]:
 
 
 async def _page(call: RouteRequest, update: JobUpdate) -> AsyncGenerator[bytes, None]:
-    part = b""
-    for row in update.rows:
+    part, items = b"", dict[int, Any]()
+    for at, row in enumerate(update.rows):
         values = decode_results(row.results) if row.results else ()
         for index in range(row.start, row.stop):
+            if update.job.is_map and index not in items:
+                later = (one for other in update.rows[at + 1 :] for one in range(other.start, other.stop))
+                wanted = tuple(islice(chain(range(index, row.stop), later), ITEMS_MAX))
+                items = dict.fromkeys(wanted)
+                with suppress(NotFound, FailedPrecondition):  # the job was deleted, or the leader is older
+                    items = await call.ask(ListItems(update.job.id, wanted, update.job.uid)) or items
             value = values[index - row.start] if values else b""
             if part and (len(part) >= PART_BYTES or not isinstance(value, bytes)):
                 yield part
@@ -89,7 +98,7 @@ async def _page(call: RouteRequest, update: JobUpdate) -> AsyncGenerator[bytes, 
             else:
                 size, shown = value.size_bytes, await _kept(call, update.job, row, index, value)
             error = row.error or _why_unreadable(shown[0], value, row, update.job.id)
-            line = Line(row.row, index, row.attempt, row.outcome, error, size, *shown)
+            line = Line(row.row, index, row.attempt, row.outcome, error, size, *shown, items.get(index))
             part += json.encode(line) + b"\n"
     yield part
 
