@@ -197,7 +197,7 @@ def test_items_come_from_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     for name in ("b.txt", "a.txt"):
         (tmp_path / name).write_text("x")
     (tmp_path / "list").write_text("one\n\ntwo\n")
-    monkeypatch.setattr("sys.stdin", io.StringIO("three\nfour"))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"three\nfour")))
 
     def read(key: str) -> list[object]:
         return items(with_items(load_job(write(tmp_path, f'function = "m:f"\n{key}'))).task)
