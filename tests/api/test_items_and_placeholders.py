@@ -52,6 +52,8 @@ def test_a_command_gets_the_columns_of_a_table_and_a_function_gets_its_rows(clie
     [
         ('argv = ["echo", "{item.id}"]\nitems-table = "orders.csv"', "use one of order_id, name, preis"),
         ('argv = ["echo", "{item.id}"]\nitems-file = "orders.csv"', "needs items-table"),
+        ('argv = ["echo", "out/{item.id}.pdf"]\nitems-file = "orders.csv"', "needs items-table"),
+        ('argv = ["touch", "{item}"]\nitems = ["a"]\noutputs = ["{item.id}.out"]', "needs items-table"),
         ('argv = ["gzip", "{}"]\nitems-file = "orders.csv"', "is no placeholder in tiflow"),
         ('argv = ["echo", "{item}"]\nitems-glob = "missing/*.csv"', "missing/ cannot be read"),
         ('argv = ["echo", "{item}"]\nitems-glob = "{scheduled_date}/*"', "only has a value in the run of a schedule"),
@@ -105,6 +107,7 @@ def test_a_file_name_with_a_dash_is_no_option(client: tiflow.Client, tmp_path: P
     [
         {"argv": ["env", "-S", "sh -c 'echo {item}'"]},
         {"argv": ["sh"], "stdin": "echo {item}"},
+        {"argv": ["awk", 'BEGIN{print("{item}")}']},
         {"argv": ["sh", "-c", 'eval "$A"'], "env": {"A": "echo {item}"}},
     ],
 )
@@ -115,6 +118,7 @@ def test_an_item_is_no_code_in_any_script(client: tiflow.Client, command: dict[s
     plain, hostile = job.results(details=True)
     assert plain.value == "a.txt\n"
     assert "would be split or run as code" in hostile.error
+    assert "expr" not in hostile.error
 
 
 def test_a_step_guards_its_item_too(client: tiflow.Client):

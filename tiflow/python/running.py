@@ -15,6 +15,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.python import progress
 from tiflow.python.exiting import exit_process, is_successful_exit
 from tiflow.python.scheduled import with_scheduled
+from tiflow.spec import model
 from tiflow.spec.model import FAILING_EXITS, NO_APP, AppSpec, Attachment, Packages, Python, TaskSpec
 from tiflow.spec.steps import StepSpec
 
@@ -274,6 +275,9 @@ def follows(rule: int) -> bool:
     """Whether a rule applies to the running task; see `Python.rules`. Outside of worker processes, all rules do."""
     own = own_task_spec()
     return own is None or not isinstance(own.work, Python) or own.work.rules >= rule
+
+
+model.running_code_follows = follows
 
 
 def has_succeeded(error: BaseException, *, is_stopped: bool = False) -> bool:

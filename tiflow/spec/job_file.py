@@ -306,17 +306,19 @@ def _check_placeholders(task: TaskSpec, at: str) -> None:
     """Raise InvalidArgument for a placeholder that nothing would fill."""
     if placeholders.has_any(task.items_from):
         raise InvalidArgument(f"{at}{task.items_from}: the source of the items cannot depend on an item or an index")
-    if not isinstance(task.work, Command):
-        for name, value in task.env.items():
-            if placeholders.has_any(value) or placeholders.has_time(value):
-                raise InvalidArgument(f"{at}env.{name} = {show(value)}: only commands have placeholders in env")
-        return
-    for word in task.work.argv:
-        if re.fullmatch(r"\{item\.\w+\}", word) and not task.has_rows:
-            raise InvalidArgument(f"{at}argv has {word}, which needs items-table; for other items, write {{item}}")
-    has_placeholder = any(map(placeholders.has_any, placeholders.templates_of(task)))
-    if "{}" in task.work.argv and (task.items or task.items_from) and not has_placeholder:
+    argv = task.work.argv if isinstance(task.work, Command) else ()
+    for name, value in () if argv else task.env.items():
+        if placeholders.has_any(value) or placeholders.has_time(value):
+            raise InvalidArgument(f"{at}env.{name} = {show(value)}: only commands have placeholders in env")
+    templates = placeholders.templates_of(task)
+    is_filled = any(placeholders.has_item(one, has_rows=task.has_rows) or "{index}" in one for one in templates)
+    ignores_items = bool(task.items or task.items_from) and not is_filled
+    if "{}" in argv and ignores_items:
         raise InvalidArgument(f"{at}argv has {{}}, which is no placeholder in tiflow; write {{item}}")
+    for template in () if task.has_rows else templates:  # in a script, {item.name} may be meant for Python
+        column = re.search(r"(?<!\$)\{item\.[^{}]+\}", template)
+        if column and (ignores_items or column[0] == template or template in task.outputs):
+            raise InvalidArgument(f"{at}{column[0]}: needs items-table; for other items, write {{item}}")
 
 
 def _with_table(task: TaskSpec, table: Mapping[str, Any], at: str, directory: Path | None) -> TaskSpec:

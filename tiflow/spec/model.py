@@ -193,6 +193,11 @@ MEMORY_UNITS = 5  #: a `memory` below 1 MiB needs a unit
 CURRENT_RULES = FAILING_EXITS
 
 
+def running_code_follows(rule: int) -> bool:
+    """Whether a rule applies to the running code. `tiflow.python.running`, which knows the task, replaces this."""
+    return True
+
+
 #: "never" is `fork = false`. Executors treat the other two alike, but stored versions contain both.
 #: See `AppSpec` for the rest of this setting.
 ForkMode: TypeAlias = Literal["never", "auto", "shared"]

@@ -8,9 +8,9 @@ from typing import Any
 
 from tiflow.base.paths import absolute
 from tiflow.base.sizes import parse_bytes
-from tiflow.base.startup import if_imported
 from tiflow.base.text import parse_pairs, show
 from tiflow.errors import InvalidArgument
+from tiflow.spec import model
 from tiflow.spec.model import (
     AMOUNT_MAX,
     LABEL_CHARS_MAX,
@@ -90,8 +90,7 @@ def check_memory_unit(options: Mapping[str, Any]) -> None:
     text = str(options.get("memory", value)).strip()
     if not re.fullmatch(r"\d{1,16}(\.\d+)?", text) or float(text) >= 1 << 20:
         return
-    follows = if_imported("tiflow.python.running", "follows")  # of a higher layer, which every worker has imported
-    if follows is None or follows(MEMORY_UNITS):
+    if model.running_code_follows(MEMORY_UNITS):
         raise InvalidArgument(f'memory = {text}: a number without a unit means bytes; add one, as in "{text}MiB"')
 
 

@@ -2,13 +2,14 @@
 
 An item is data. Inside the script of `sh -c` or `python -c`, most punctuation would turn an item into code, and a
 space would split it. Quoting cannot prevent this, because the right quotes depend on the context, so such items are
-rejected. No list of interpreters is complete, so any text with whitespace counts as a script.
+rejected. No list of interpreters is complete, so any text with whitespace or the
+punctuation of code counts as a script.
 """
 
 import glob
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import filterfalse, pairwise
+from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec import json
@@ -24,6 +25,7 @@ _PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index|item\.([^{}]+))\}")  # ${item} 
 _TIME = re.compile(r"(?<!\$)\{scheduled_(at|date)\}")
 _VARIABLE = re.compile(r"\$(\$|[A-Za-z_][A-Za-z0-9_]*|\{[^{}]*\})")
 _is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
+_has_syntax = re.compile(r"""[\s()'"`;|]""").search
 #: as in `bash -o pipefail` and `python -W error`
 _takes_value = re.compile(r"[-+][a-zA-Z]*[oO]|-[WX]|--rcfile|--init-file").fullmatch
 #: (name of an interpreter, its option that takes a script)
@@ -129,10 +131,10 @@ def fill_command(
     if chars > STDIN_CHARS_MAX:
         raise ValueError(f"stdin must be at most {STDIN_CHARS_MAX} characters, got {chars} from its item")
     for script in possible_scripts(work, env, trusts_whitespace=trusts_whitespace):
-        for text in filterfalse(_is_word, values.inserted(script)):
+        if not all(map(_is_word, values.inserted(script))):  # viewers see this error, so it quotes neither text
             raise ValueError(
-                f"its item {text!r:.80} would be split or run as code, because it is only a part of {script!r:.80}; "
-                f"{REMEDY}"
+                "its item would be split or run as code, because it is part of a script or a phrase in argv, env or "
+                f"stdin; {REMEDY}"
             )
 
     def filled(template: str) -> str:
@@ -149,10 +151,10 @@ def fill_outputs(task: TaskSpec, index: int, item: Callable[[], str]) -> tuple[s
     is_needed = any(has_item(pattern, has_rows=task.has_rows) for pattern in task.outputs)
     values = Values.of(task, item(), index) if is_needed else Values("", index)
     patterns = tuple(values.fill(fill_time(pattern, task.scheduled), glob.escape) for pattern in task.outputs)
-    for pattern in patterns:
+    for template, pattern in zip(task.outputs, patterns, strict=True):
         if not pattern or pattern.startswith("/") or ".." in pattern.split("/"):
             raise ValueError(
-                f"outputs = {pattern!r:.200}: must be below the task's directory; use items with relative names, "
+                f"outputs = {template!r:.200}: must be below the task's directory; use items with relative names, "
                 "or let the command write to a fixed name"
             )
     return patterns
@@ -184,7 +186,9 @@ def possible_scripts(work: Command, env: Mapping[str, str], *, trusts_whitespace
     """Return the texts in which an item could become code. A lone item is meant to be whatever the text is."""
     scripts = list(_scripts(work.argv))
     if not trusts_whitespace:
-        scripts += [text for text in (*work.argv[1:], work.stdin, *env.values()) if len(text.split(maxsplit=1)) > 1]
+        scripts += [
+            text for text in (*work.argv[1:], work.stdin, *env.values()) if _has_syntax(_PLACEHOLDER.sub("", text))
+        ]
     return [script for script in scripts if not _PLACEHOLDER.fullmatch(script.strip())]
 
 

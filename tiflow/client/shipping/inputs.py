@@ -42,7 +42,10 @@ def own_inputs(task: TaskSpec, files: Files, start: str) -> list[list[SentFile]]
         return []
     key = "inputs" if patterns else "stdin"
     if task.items_from:
-        raise InvalidField(key, "cannot have {item} or {index} if a schedule reads its items at each run; list them")
+        raise InvalidField(
+            key,
+            "cannot have placeholders if a schedule reads its items at each run; let tasks read these files in place",
+        )
     tasks: list[list[SentFile]] = []
     count = 0
     for index, item in enumerate(_items(task, [*patterns, files.stdin_file])):

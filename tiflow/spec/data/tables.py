@@ -3,12 +3,14 @@
 import csv
 import io
 import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, compress, islice, pairwise, repeat, zip_longest
 from typing import Any
 
-from tiflow.errors import InvalidArgument
+from tiflow.base.secret_patterns import is_secret_name
+from tiflow.errors import MASK, InvalidArgument
 from tiflow.spec.placeholders import column_key
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs"}
@@ -32,9 +34,17 @@ def _blocks(text: str, name: str) -> Iterator[Iterator[dict[str, str]]]:
         titles, keys = _header(_sample(text, separator))
         reader = _reader(text, separator, strict=True)
         done = next(islice((number for number, row in enumerate(reader, 1) if _is_filled(row)), titles, None))
+        *above, header = islice(_reader(text, separator), done)
+        if above and len(above[-1]) == 1 and _is_filled(above[-1]) and separator != "\t":
+            raise ValueError(
+                f"row {done - 1} may be a title, or belong to a table of one column; put an empty line below a "
+                f"title, or quote the cells that contain {SEPARATORS.get(separator, separator)}"
+            )
         named = list(filter(None, keys))
+        secrets = {column: key for column, key in enumerate(keys) if is_secret_name(key)}
         while block := list(islice(reader, _BLOCK_ROWS)):
             first, done = done + 1, done + len(block)
+            _check_block(block, first, header if len(named) > 1 else [], secrets)
             if len(named) == 1 or named != keys or set(map(len, block)) != {len(keys)}:
                 block = [_cells(row, keys, number) for number, row in enumerate(block, first) if _is_filled(row)]
             stripped = zip(*(map(str.strip, column) for column in zip(*block, strict=True)), strict=True)
@@ -103,11 +113,22 @@ def _header(sample: list[list[str]]) -> tuple[int, list[str]]:
             "row, and quote the cells that contain a separator"
         )
     keys = list(map(column_key, header))
-    if twice := next((key for at, key in enumerate(keys) if key and key in keys[:at]), ""):
+    if twice := next((key for key, count in Counter(keys).items() if key and count > 1), ""):
         raise ValueError(f"two columns have the name {twice}; rename one of them")
     while not keys[-1]:
         keys.pop()
     return titles, keys
+
+
+def _check_block(block: list[list[str]], first: int, header: list[str], secrets: dict[int, str]) -> None:
+    """Raise ValueError for rows that are no data: the header of a second export, or a row that tiflow has masked."""
+    for again in (header, [f"\ufeff{header[0]}", *header[1:]]) if header else ():
+        if again in block:
+            raise ValueError(f"row {first + block.index(again)} repeats the header; remove it")
+    for column, key in secrets.items():
+        for number, row in enumerate(block, first):
+            if row[column : column + 1] == [MASK]:
+                raise ValueError(f"row {number} has {MASK} as its {key}; restore the value, or remove the column")
 
 
 def _cells(row: list[str], keys: list[str], number: int) -> list[str]:

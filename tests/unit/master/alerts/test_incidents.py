@@ -80,7 +80,7 @@ async def test_an_incident_stays_open_until_its_last_problem_has_ended(monkeypat
     monkeypatch.setattr(announcer, "send_to", send_to := AsyncMock(return_value=True))
     monkeypatch.setattr(messages, "announcement", AsyncMock(return_value=Message("", "", "")))
     context, told = Mock(), []
-    context.state.cluster_row.format = format
+    context.state.is_upgraded = format == FORMAT
 
     async def send(*due: Finding, ended: Finding | None = None) -> Message:
         lane = rules.Announcements(0, told)  # each message comes from a new leader

@@ -25,6 +25,12 @@ def test_the_waiting_job_takes_the_newest_arguments_and_repeats_change_nothing(c
     assert [call.request.arguments for call in cluster.drain_work()] == [b"1", b"4"]
 
 
+def test_a_queued_call_without_an_author_does_not_join_a_job_that_has_started(cluster: Cluster):
+    cluster.start(arguments=b"1", unique="key")
+    cluster.start(arguments=b"1", **QUEUE)
+    assert len(cluster.drain_work()) == 2
+
+
 def test_a_delayed_job_keeps_its_time(cluster: Cluster):
     for price in (b"1", b"2"):
         cluster.start(arguments=price, delay_ms=1_000, **QUEUE)

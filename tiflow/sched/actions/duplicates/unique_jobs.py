@@ -49,7 +49,7 @@ def join_or_make_way(
             return join(state, job, request)
         elif state.is_upgraded and not request.author and if_exists_of(job.request) != "queue":
             # The role `caller` has no author, and must not choose the arguments of a job that has not asked for it.
-            return _join_last_if_equal(state, request, starter)
+            return None if job.started_at_ms else _join_last_if_equal(state, request, starter)
         else:  # only the last job in line may take the newest arguments
             updated = newest_arguments.update(state, job, request, level, has_inputs=has_inputs)
             if updated is None:
