@@ -43,7 +43,7 @@ from tiflow.rpc.api.apps import (
     RollbackApp,
 )
 from tiflow.rpc.api.arguments import EncodedArguments, GetArguments, GetLongPreview, JsonArguments
-from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetTimeline, ListExecutorTasks, ListTasks
+from tiflow.rpc.api.attempts import GetAttempts, GetErrors, GetTimeline, ListExecutorTasks, ListItems, ListTasks
 from tiflow.rpc.api.blobs import FindBlobs, IsHolderDown, KeepBlobs, ReadBlobs, RenewPins, WriteBlobs
 from tiflow.rpc.api.bulk import ChangeJobs
 from tiflow.rpc.api.call_streams import CallsPart, Cancellation, OpenCalls, SubmitCalls
@@ -206,6 +206,7 @@ def read(ask: Ask) -> None:
         for kind in (GetJob, JobEvents, GetJobStory, GetGrid):
             ask(kind(id))
         ask(ListTasks(id, limit=1_000))
+        ask(ListItems(id, tuple(range(1_000))))
         ask(ListTasks(id, states=("failed",)))
         for request in (GetErrors(id), GetSignalTypes(id), GetTimeline(id), GetAttempts(id, 0)):
             ask(request)

@@ -98,7 +98,7 @@ def test_a_session_loses_what_its_token_loses(cluster: Cluster):
 
 
 def test_a_login_stores_nothing_until_the_upgrade_is_final():
-    machine = SimpleNamespace(state=SimpleNamespace(revision=1, cluster_row=SimpleNamespace(format=4)))
+    machine = SimpleNamespace(state=SimpleNamespace(revision=1, is_upgraded=False))
     authenticator = SimpleNamespace(is_insecure=False, logins=TokenLogins(machine, int))
     routes = SingleSignOn(MasterConfig(), None, SimpleNamespace(audit=None, authenticator=authenticator))
     request = SimpleNamespace(scope={CALLER: Caller(Principal("user", "ada", "admin", proof="token"))})
