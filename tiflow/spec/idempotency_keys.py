@@ -37,6 +37,11 @@ def keyed_token(key: str, digest: int) -> str:
     return f"{key}={digest}"
 
 
+def keyed_id(prefix: str, token: str) -> str:
+    """Return the id by which the job of a `keyed_token` is found after the receipt of its start has been dropped."""
+    return f"{prefix}-{token[:20]}"
+
+
 def outbox_token(row_id: str) -> str:
     """Return the token of a start whose idempotency key is a row of an outbox."""
     return f"{derive_key('outbox', row_id)}@0"

@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -12,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from datetime import date
 from decimal import Decimal
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
@@ -37,6 +39,7 @@ from tiflow.rpc.api.workflows import SendSignal
 from tiflow.spec.idempotency_keys import keyed_token, outbox_token
 from tiflow.spec.model import Command, JobSpec, TaskSpec
 from tiflow.views.job_filter import JobFilter
+from tiflow.web.route import PREFIX
 
 DAY = date(2030, 1, 2)
 ORDER = "Order(day=datetime.date(2030, 1, 2), total=Decimal('1.10'))"
@@ -254,6 +257,26 @@ def test_a_caller_can_neither_answer_nor_block_the_idempotency_key_of_another_us
 
     first = start(site.client, "forged", forged)
     assert first == start(site.client, "forged", forged) != start(site.admin, "honest", token)
+
+
+@pytest.mark.parametrize(("value", "options"), [("forged", {}), ("honest", {}), ("honest", {"unique": "taken"})])
+@pytest.mark.parametrize("role", ["caller", "submitter"])
+def test_a_caller_cannot_take_the_id_of_an_idempotency_key(site: Site, role: str, value: str, options: dict):
+    address, path, key = site.cluster.http_addresses["m1"], "apps/site/functions/echo/start", uuid4().hex
+    billing = Http(address, token=site.admin.tokens.create("billing", role, projects=["default"]))
+    source = json.dumps([PREFIX + path, key, "billing", ["default"]], separators=(",", ":"))
+    guess = f"echo-{sha256(source.encode()).hexdigest()[:20]}"
+    delayed = site.client.function("site/echo").options(delay="1h", **options)
+    if options:
+        delayed.start(value)  # the next start joins this job, which takes the id too
+    taker = delayed.options(id=guess).start(value)
+
+    first, second = (billing("POST", f"{path}?wait=30s", {"args": ["honest"]}, idempotency_key=key) for _ in "12")
+
+    assert (first["id"], first["result"]) == (second["id"], "'honest'")
+    assert not re.fullmatch("echo-[0-9a-f]{20}", first["id"]), "the guess was wrong"
+    assert billing.send("POST", path, {"args": ["other"]}, idempotency_key=key)[0] == 409
+    taker.cancel()
 
 
 def test_the_plain_token_of_a_caller_answers_no_other_user(site: Site):

@@ -3,10 +3,11 @@
 import re
 from collections.abc import Sequence
 from hashlib import blake2b
+from random import SystemRandom
 
 from msgspec.structs import replace
 
-from tiflow.base.ids import is_new_id
+from tiflow.base.ids import is_new_id, new_id
 from tiflow.errors import FailedPrecondition
 from tiflow.master.admission import signal_types
 from tiflow.master.admission.rows import Admitted
@@ -134,12 +135,14 @@ def start(
     if receipt is not None and receipt.number == token.number:
         return receipt
     uid = state.index.jobs.get(request.id)
-    if uid is not None:
-        earlier = _earlier_job(state, admitted, token, state.calls[uid])
-    elif archived is not None or request.id in state.taken_ids:
-        earlier = _earlier_job(state, admitted, token, archived)
-    else:
-        earlier = None
+    holder, earlier = archived if uid is None else state.calls[uid], None
+    if holder is not None or request.id in state.taken_ids:
+        # A key can be guessed, so somebody else may have taken its id. A start that has joined a job leaves no name.
+        if token.derives_id and (holder is None or holder.request.by != request.by):
+            request = replace(request, id=new_id(request.id.rpartition("-")[0], SystemRandom(), state.clock.wall_ms))
+            admitted = replace(admitted, request=request)
+        else:
+            earlier = _earlier_job(state, admitted, token, holder)
     if earlier is not None:
         has_started = _has_started(state, token, earlier)
         if admitted.signal is not None and not has_started:

@@ -34,9 +34,9 @@ from tiflow.sched.actions.lookup import started_by
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.cluster import Receipt
 from tiflow.sched.state.options import CallOptions, overridden
-from tiflow.security.principal import CALLER, TASK, Caller, Principal
+from tiflow.security.principal import CALLER, TASK, UNVERIFIED, Caller, Principal
 from tiflow.spec import names
-from tiflow.spec.idempotency_keys import key_was_reused
+from tiflow.spec.idempotency_keys import key_was_reused, keyed_id
 from tiflow.spec.model import JobSpec
 
 SLICE_S = 0.005  #: how long the checks of a batch may occupy the event loop at a time
@@ -104,6 +104,8 @@ class _BatchStarter:
         request = await authorized(context, caller.principal, start.request)
         job_id = request.spec.id if type(request) is SubmitJob else request.new_id
         token = starting.token_of(request.token, log_time_of(request.token_at_ms, context.proposer.clock()), job_id)
+        if token.is_idempotency_key and caller.principal.kind != UNVERIFIED:
+            token = replace(token, derives_id=job_id.endswith(keyed_id("", request.token)))
         if token.is_of_outbox or caller.principal.role == CALLER:
             token = starting.tied_to_sender(context.state, caller.principal, token)
         while True:

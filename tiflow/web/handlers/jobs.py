@@ -30,7 +30,7 @@ from tiflow.rpc.api.request import Count, Request
 from tiflow.rpc.api.schedules import CreateSchedule
 from tiflow.rpc.api.starts import SubmitJob
 from tiflow.spec.field_errors import InvalidField
-from tiflow.spec.idempotency_keys import key_was_reused
+from tiflow.spec.idempotency_keys import key_was_reused, keyed_id
 from tiflow.spec.job_file import JobFile, parse_job, with_dashes
 from tiflow.spec.model import JobSpec
 from tiflow.spec.names import id_prefix, name_of_job
@@ -204,7 +204,7 @@ async def start(
             return await _submit(call, generated, request(generated, token, now_ms), election_s)
     if id:
         return await _submit(call, id, request(id, token, now_ms), election_s)
-    id = f"{id_prefix(name)}-{token[:20]}"
+    id = keyed_id(id_prefix(name), token)
     try:
         return await _submit(call, id, request(id, token, now_ms), election_s)
     except AlreadyExists:  # the state has forgotten the key, but its job still exists

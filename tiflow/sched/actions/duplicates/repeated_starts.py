@@ -25,6 +25,7 @@ class Token(Struct, frozen=True):
     at_ms: Millis  #: log time at which the client first sent the request
     is_idempotency_key: bool = False
     is_of_outbox: bool = False  #: whether that key identifies a row of an outbox; see `Receipt.is_of_outbox`
+    derives_id: bool = False  #: whether the job's id comes from that key and the name of its sender
 
 
 def check_not_forgotten(state: State, request: CallRequest, token: Token, receipt: Receipt | None) -> None:
