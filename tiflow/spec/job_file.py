@@ -315,9 +315,15 @@ def _check_placeholders(task: TaskSpec, at: str) -> None:
     ignores_items = bool(task.items or task.items_from) and not is_filled
     if "{}" in argv and ignores_items:
         raise InvalidArgument(f"{at}argv has {{}}, which is no placeholder in tiflow; write {{item}}")
-    for template in () if task.has_rows else templates:  # in a script, {item.name} may be meant for Python
+    for path in () if task.files is None else (*task.files.inputs, task.files.stdin_file):
+        if placeholders.has_time(path):
+            raise InvalidArgument(
+                f"{at}{path}: a file that is sent cannot depend on the time of a run; let the command open it instead"
+            )
+    for template in () if task.has_rows else templates:
         column = re.search(r"(?<!\$)\{item\.[^{}]+\}", template)
-        if column and (ignores_items or column[0] == template or template in task.outputs):
+        is_program = template not in task.outputs and re.search(r"\w\(", template)  # it may have a variable `item`
+        if column and (ignores_items or not is_program):
             raise InvalidArgument(f"{at}{column[0]}: needs items-table; for other items, write {{item}}")
 
 

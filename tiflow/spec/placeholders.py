@@ -2,13 +2,14 @@
 
 An item is data. Inside the script of `sh -c` or `python -c`, most punctuation would turn an item into code, and a
 space would split it. Quoting cannot prevent this, because the right quotes depend on the context, so such items are
-rejected. No list of interpreters is complete, so any text with whitespace or the
-punctuation of code counts as a script.
+rejected. No list of interpreters is complete, so any text with whitespace or the punctuation of code counts as a
+script.
 """
 
 import glob
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -25,7 +26,8 @@ _PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index|item\.([^{}]+))\}")  # ${item} 
 _TIME = re.compile(r"(?<!\$)\{scheduled_(at|date)\}")
 _VARIABLE = re.compile(r"\$(\$|[A-Za-z_][A-Za-z0-9_]*|\{[^{}]*\})")
 _is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
-_has_syntax = re.compile(r"""[\s()'"`;|]""").search
+_is_name = re.compile(r"[\w.-]+").fullmatch
+_has_syntax = re.compile(r"""[\s()'"`;|<>]|==|[$][0-9]""").search
 #: as in `bash -o pipefail` and `python -W error`
 _takes_value = re.compile(r"[-+][a-zA-Z]*[oO]|-[WX]|--rcfile|--init-file").fullmatch
 #: (name of an interpreter, its option that takes a script)
@@ -34,10 +36,16 @@ _INTERPRETERS = (
     (re.compile(r"python[\d.]*"), re.compile(r"-[a-zA-Z]*c")),
     (re.compile(r"perl|ruby|node|Rscript"), re.compile(r"-[a-zA-Z]*[eE]|--eval")),
 )
+#: for other programs: the option that takes a script, and whether the first operand is the script without that option
+_SCRIPT_OPTIONS = {
+    **dict.fromkeys(("flock", "su", "runuser", "script"), ("-c|--command", False)),
+    **dict.fromkeys(("sed", "awk", "gawk", "mawk"), ("-[nrsEz]*e|--expression|--source", True)),
+    "jq": ("(?!)", True),  # it has no such option
+}
 
 
 class Values(NamedTuple):
-    """What the placeholders of one task stand for."""
+    """The values of the placeholders of one task."""
 
     item: str
     index_of_task: int = 0
@@ -130,8 +138,10 @@ def fill_command(
     chars = sum(map(len, values.inserted(work.stdin)))
     if chars > STDIN_CHARS_MAX:
         raise ValueError(f"stdin must be at most {STDIN_CHARS_MAX} characters, got {chars} from its item")
+    edits = [] if trusts_whitespace else [text for name, text in _operand_scripts(work.argv) if name == "sed"]
     for script in possible_scripts(work, env, trusts_whitespace=trusts_whitespace):
-        if not all(map(_is_word, values.inserted(script))):  # viewers see this error, so it quotes neither text
+        is_plain = _is_name if script in edits else _is_word  # a slash can end a part of a command of sed
+        if not all(map(is_plain, values.inserted(script))):  # viewers see this error, so it quotes neither text
             raise ValueError(
                 "its item would be split or run as code, because it is part of a script or a phrase in argv, env or "
                 f"stdin; {REMEDY}"
@@ -168,6 +178,16 @@ def templates_of(task: TaskSpec) -> list[str]:
     return texts if task.files is None else [*texts, *task.files.inputs, task.files.stdin_file]
 
 
+def with_time(task: TaskSpec, scheduled: ScheduledTime) -> TaskSpec:
+    """Return a task with the texts that a run of a schedule would have at this time."""
+    fill, work = partial(fill_time, scheduled=scheduled), task.work
+    if isinstance(work, Command):
+        work = replace(work, argv=tuple(map(fill, work.argv)), cwd=fill(work.cwd), stdin=fill(work.stdin))
+        task = replace(task, work=work, env={name: fill(value) for name, value in task.env.items()})
+    outputs = tuple(map(fill, task.outputs))
+    return replace(task, items_glob=fill(task.items_glob), items_file=fill(task.items_file), outputs=outputs)
+
+
 def has_any(template: str) -> bool:
     """Whether a text may contain a placeholder whose value depends on the task."""
     return bool(_PLACEHOLDER.search(template))
@@ -186,9 +206,8 @@ def possible_scripts(work: Command, env: Mapping[str, str], *, trusts_whitespace
     """Return the texts in which an item could become code. A lone item is meant to be whatever the text is."""
     scripts = list(_scripts(work.argv))
     if not trusts_whitespace:
-        scripts += [
-            text for text in (*work.argv[1:], work.stdin, *env.values()) if _has_syntax(_PLACEHOLDER.sub("", text))
-        ]
+        scripts += [text for text in (*work.argv[1:], *env.values()) if _has_syntax(_PLACEHOLDER.sub("", text))]
+        scripts += [work.stdin, *(text for _, text in _operand_scripts(work.argv))]
     return [script for script in scripts if not _PLACEHOLDER.fullmatch(script.strip())]
 
 
@@ -204,3 +223,21 @@ def _scripts(argv: Sequence[str]) -> Iterator[str]:
         else:
             name = argument.rpartition("/")[2]
             option = next((its for program, its in _INTERPRETERS if program.fullmatch(name)), None)
+
+
+def _operand_scripts(argv: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield the scripts of programs whose arguments differ from an interpreter's, each with its program's name."""
+    for position, program in enumerate(argv):
+        name = program.rpartition("/")[2]
+        if name == "ssh":  # it joins its arguments for a remote shell
+            yield name, " ".join(argv[position + 1 :])
+        if name not in _SCRIPT_OPTIONS:
+            continue
+        rest, (option, has_operand) = argv[position + 1 :], _SCRIPT_OPTIONS[name]
+        scripts = [one for before, one in pairwise(rest) if re.fullmatch(option, before)]
+        scripts += [one for one in rest if re.match(f"({option})=", one)]
+        if has_operand and not scripts and "-f" not in rest:
+            values = {at + 1 for at, one in enumerate(rest) if one in ("-F", "-v", "--arg", "--argjson")}
+            values |= {at + 2 for at, one in enumerate(rest) if one in ("--arg", "--argjson")}
+            scripts = [one for at, one in enumerate(rest) if at not in values and not one.startswith("-")][:1]
+        yield from ((name, script) for script in scripts)

@@ -5,7 +5,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -72,6 +72,8 @@ def load_for_now(file: str, id: str, project: str, sets: Iterable[str]) -> "tupl
     if "cron" not in tree:
         return parse(with_sets(tree, sets), file, id, project)
 
+    from msgspec.structs import replace
+
     from tiflow.spec import cron, follow_ups, model, option_kinds, options, placeholders
 
     tree.pop("id", None)  # it names the schedule, and would allow only one trial
@@ -81,21 +83,8 @@ def load_for_now(file: str, id: str, project: str, sets: Iterable[str]) -> "tupl
     now = model.ScheduledTime(cron.iso_local(int(time.time() * 1_000), zone), zone)
     spec, project = parse(tree, file, id, project)
     note(f"running {file} once, for {now.local}; `tiflow deploy {file}` creates its schedule")
-    return follow_ups.changed(spec, partial(_filled, fill=partial(placeholders.fill_time, scheduled=now))), project
-
-
-def _filled(job: "JobSpec", fill: Callable[[str], str]) -> "JobSpec":
-    """Fill the texts in which a run gets its scheduled time. A client cannot give the job itself such a time."""
-    from msgspec.structs import replace
-
-    from tiflow.spec.model import Command
-
-    task, work = job.task, job.task.work
-    if isinstance(work, Command):
-        work = replace(work, argv=tuple(map(fill, work.argv)), cwd=fill(work.cwd), stdin=fill(work.stdin))
-        task = replace(task, work=work, env={name: fill(value) for name, value in task.env.items()})
-    task = replace(task, items_glob=fill(task.items_glob), items_file=fill(task.items_file))
-    return replace(job, task=replace(task, outputs=tuple(map(fill, task.outputs))))
+    # a client cannot give the job itself a scheduled time
+    return follow_ups.changed(spec, lambda job: replace(job, task=placeholders.with_time(job.task, now))), project
 
 
 def read(file: str, sets: Iterable[str]) -> dict[str, Any]:

@@ -17,13 +17,14 @@ from msgspec.structs import replace
 
 from tiflow.base.paths import with_slashes
 from tiflow.base.user_text import decode_text
-from tiflow.errors import InvalidArgument
+from tiflow.errors import MASK, InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_count, items_encode
 from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, JobSpec, ScheduledTime, TaskSpec
 
 CHARS_MAX = 512 << 20  #: total length of the items that a client reads
+_MASKED = re.compile(rf"(=|://|: |Bearer ){re.escape(MASK)}(?![*\w])")  #: as in the items that results show
 _ESCAPED = re.compile(r"\[([^\]!])\]")
 
 
@@ -65,6 +66,10 @@ def read_items(
 def items_in(data: bytes, name: str, *, has_rows: bool) -> Iterable[Any]:
     """Return the lines of a list, or the rows of a table. Raises InvalidArgument, also during the iteration."""
     text = decode_text(data, name)
+    text = text.replace("\ufeff", "")  # files that were joined have several marks
+    if MASK in text and (masked := _MASKED.search(text)):
+        line = len(re.split(r"\r\n?|\n", text[: masked.start()]))
+        raise InvalidArgument(f"{name}: line {line} has a value that tiflow has masked as {MASK}; restore the value")
     if has_rows:
         from tiflow.spec.data.tables import rows  # most programs read no table
 

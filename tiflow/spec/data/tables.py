@@ -35,16 +35,13 @@ def _blocks(text: str, name: str) -> Iterator[Iterator[dict[str, str]]]:
         reader = _reader(text, separator, strict=True)
         done = next(islice((number for number, row in enumerate(reader, 1) if _is_filled(row)), titles, None))
         *above, header = islice(_reader(text, separator), done)
-        if above and len(above[-1]) == 1 and _is_filled(above[-1]) and separator != "\t":
-            raise ValueError(
-                f"row {done - 1} may be a title, or belong to a table of one column; put an empty line below a "
-                f"title, or quote the cells that contain {SEPARATORS.get(separator, separator)}"
-            )
+        if not declared:
+            _check_titles(text, above, separator)
         named = list(filter(None, keys))
         secrets = {column: key for column, key in enumerate(keys) if is_secret_name(key)}
         while block := list(islice(reader, _BLOCK_ROWS)):
             first, done = done + 1, done + len(block)
-            _check_block(block, first, header if len(named) > 1 else [], secrets)
+            _check_block(block, first, header, secrets)
             if len(named) == 1 or named != keys or set(map(len, block)) != {len(keys)}:
                 block = [_cells(row, keys, number) for number, row in enumerate(block, first) if _is_filled(row)]
             stripped = zip(*(map(str.strip, column) for column in zip(*block, strict=True)), strict=True)
@@ -120,11 +117,23 @@ def _header(sample: list[list[str]]) -> tuple[int, list[str]]:
     return titles, keys
 
 
+def _check_titles(text: str, above: list[list[str]], separator: str) -> None:
+    """Raise ValueError if the rows above the header may be the first rows of a table of one column.
+
+    A spreadsheet fills a title up with separators, and writes no space after a separator."""
+    bare = [number for number, row in enumerate(above, 1) if len(row) == 1 and _is_filled(row)]
+    if bare and (bare[-1] == len(above) or f"{separator} " in next(islice(_lines(text), len(above), None))):
+        other = "," if separator == ";" else ";"
+        raise ValueError(
+            f"row {bare[-1]} may be a title, or belong to a table of one column; remove the title, or for one "
+            f"column, add a first line sep={other}"
+        )
+
+
 def _check_block(block: list[list[str]], first: int, header: list[str], secrets: dict[int, str]) -> None:
     """Raise ValueError for rows that are no data: the header of a second export, or a row that tiflow has masked."""
-    for again in (header, [f"\ufeff{header[0]}", *header[1:]]) if header else ():
-        if again in block:
-            raise ValueError(f"row {first + block.index(again)} repeats the header; remove it")
+    if header in block:
+        raise ValueError(f"row {first + block.index(header)} repeats the header; remove it")
     for column, key in secrets.items():
         for number, row in enumerate(block, first):
             if row[column : column + 1] == [MASK]:

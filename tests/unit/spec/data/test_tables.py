@@ -55,7 +55,7 @@ def test_each_way_to_save_a_table_gives_the_same_rows_or_a_clear_error():
 def test_each_way_to_save_a_list_gives_the_same_lines():
     dice, ids = random.Random(1), ["A-1", "Müller, Jan", "a;b", "007"]
     for _ in range(300):
-        lines = [dice.choice(["", " ", "\t"]) + id + dice.choice(["", " ", "\xa0"]) for id in ids]
+        lines = [dice.choice(["", " ", "\t", "\ufeff"]) + id + dice.choice(["", " ", "\xa0"]) for id in ids]
         for _ in range(dice.randrange(4)):
             lines.insert(dice.randint(0, len(lines)), dice.choice(["", " ", ";;", ",", '""', '"";""', "\t"]))
         data = dice.choice(LINE_ENDS).join(lines).encode(dice.choice(ENCODINGS))
@@ -69,7 +69,10 @@ def test_each_way_to_save_a_list_gives_the_same_lines():
         ("id\n1\n\n2\n", [{"id": "1"}, {"id": "2"}]),
         ("id;;\n1;;\n", [{"id": "1"}]),
         ('name\n"Doe, Jane"\n', [{"name": "Doe, Jane"}]),
-        ('Orders\n\nid, name\n1, "Doe, Jane"\n', [{"id": "1", "name": "Doe, Jane"}]),
+        ('id, name\n1, "Doe, Jane"\n', [{"id": "1", "name": "Doe, Jane"}]),
+        ("sep=;\nname\nBob\n\nDoe, Jane\n", [{"name": "Bob"}, {"name": "Doe, Jane"}]),
+        ("card\n123456******7890\n", [{"card": "123456******7890"}]),
+        ('Orders\n\nid,name\n1,"Doe, Jane"\n', [{"id": "1", "name": "Doe, Jane"}]),
         ("Orders, March\n\nid;price\n1;2,50\n", [{"id": "1", "price": "2,50"}]),
         ("sep=;\nid;price, EUR\n1;2,50\n", [{"id": "1", "price,_eur": "2,50"}]),
         ("id,name\n", []),
@@ -87,6 +90,12 @@ def test_a_typed_table(text: str, expected: list[dict[str, str]]):
         ("name\nBob\nSmith, John\n", "row 2 may be a title, or belong to a table of one column"),
         ("name\nSmith, John\nDoe, Jane\n", "row 1 may be a title"),
         ("a,b\n1,2\n\ufeffa,b\n3,4\n", "row 3 repeats the header"),
+        ('"a","b"\n1,2\n\ufeff"a","b"\n3,4\n', "row 3 repeats the header"),
+        ("id\n1\nid\n2\n", "row 3 repeats the header"),
+        ("Name\nBob\n\nMüller, Jan\nMeier, Eva\n", "row 2 may be a title.*sep=;"),
+        ('Orders\n\nid, name\n1, "Doe, Jane"\n', "row 1 may be a title"),
+        ("name\na\tb\nc\td\n", "row 1 may be a title"),
+        ("id,url\r\n1,https://example.org/?page=******\r\n", "line 2 has a value that tiflow has masked"),
         ("id,Token Count\n1,******\n", "row 2 has [*]+ as its token_count"),
         ("price\n2,50\n3,10\n", "does not look like a header"),
         (",name\n0,Anna\n1,Ben\n", "does not look like a header"),
