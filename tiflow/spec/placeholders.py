@@ -26,7 +26,6 @@ _PLACEHOLDER = re.compile(r"(?<!\$)\{(item|index|item\.([^{}]+))\}")  # ${item} 
 _TIME = re.compile(r"(?<!\$)\{scheduled_(at|date)\}")
 _VARIABLE = re.compile(r"\$(\$|[A-Za-z_][A-Za-z0-9_]*|\{[^{}]*\})")
 _is_word = re.compile(r"[\w@%+=:,./-]+").fullmatch
-_is_name = re.compile(r"[\w.-]+").fullmatch
 _has_syntax = re.compile(r"""[\s()'"`;|<>]|==|[$][0-9]""").search
 #: as in `bash -o pipefail` and `python -W error`
 _takes_value = re.compile(r"[-+][a-zA-Z]*[oO]|-[WX]|--rcfile|--init-file").fullmatch
@@ -36,11 +35,15 @@ _INTERPRETERS = (
     (re.compile(r"python[\d.]*"), re.compile(r"-[a-zA-Z]*c")),
     (re.compile(r"perl|ruby|node|Rscript"), re.compile(r"-[a-zA-Z]*[eE]|--eval")),
 )
-#: for other programs: the option that takes a script, and whether the first operand is the script without that option
-_SCRIPT_OPTIONS = {
-    **dict.fromkeys(("flock", "su", "runuser", "script"), ("-c|--command", False)),
-    **dict.fromkeys(("sed", "awk", "gawk", "mawk"), ("-[nrsEz]*e|--expression|--source", True)),
-    "jq": ("(?!)", True),  # it has no such option
+_WRAPPERS = ("sudo", "env", "nice", "ionice", "nohup", "time", "timeout", "stdbuf", "flock")
+_SHELL_WRAPPERS = ("flock", "su", "runuser", "script")  #: their -c takes a script, and may follow an operand
+#: programs whose first operand is a script, with their options that take a value
+_FILTERS = {"sed": ("-l",), "jq": ("--indent", "--arg", "--argjson"), **dict.fromkeys(("awk", "gawk"), ("-F", "-v"))}
+_REMEDIES = {
+    "ssh": 'ssh joins its arguments for a remote shell, so send it as stdin = "{item}"',
+    "sed": "sed can only take plain words without the delimiter of its command, so try another one, as in s|a|b|",
+    "jq": "pass it with --arg",
+    **dict.fromkeys(("awk", "gawk"), "pass it in env, and read it from ENVIRON"),
 }
 
 
@@ -138,13 +141,13 @@ def fill_command(
     chars = sum(map(len, values.inserted(work.stdin)))
     if chars > STDIN_CHARS_MAX:
         raise ValueError(f"stdin must be at most {STDIN_CHARS_MAX} characters, got {chars} from its item")
-    edits = [] if trusts_whitespace else [text for name, text in _operand_scripts(work.argv) if name == "sed"]
+    programs = {} if trusts_whitespace else dict(_program_scripts(work.argv))
     for script in possible_scripts(work, env, trusts_whitespace=trusts_whitespace):
-        is_plain = _is_name if script in edits else _is_word  # a slash can end a part of a command of sed
-        if not all(map(is_plain, values.inserted(script))):  # viewers see this error, so it quotes neither text
-            raise ValueError(
+        program = programs.get(script, "")
+        if not all(_is_plain(text, script, program) for text in values.inserted(script)):
+            raise ValueError(  # viewers see this error, so it quotes neither text
                 "its item would be split or run as code, because it is part of a script or a phrase in argv, env or "
-                f"stdin; {REMEDY}"
+                f"stdin; {_REMEDIES.get(program, REMEDY)}"
             )
 
     def filled(template: str) -> str:
@@ -206,8 +209,13 @@ def possible_scripts(work: Command, env: Mapping[str, str], *, trusts_whitespace
     """Return the texts in which an item could become code. A lone item is meant to be whatever the text is."""
     scripts = list(_scripts(work.argv))
     if not trusts_whitespace:
-        scripts += [text for text in (*work.argv[1:], *env.values()) if _has_syntax(_PLACEHOLDER.sub("", text))]
-        scripts += [work.stdin, *(text for _, text in _operand_scripts(work.argv))]
+        scripts += [
+            text for text in (*work.argv[1:], work.stdin, *env.values()) if _has_syntax(_PLACEHOLDER.sub("", text))
+        ]
+        scripts += dict(_program_scripts(work.argv))
+        last = next((one.rpartition("/")[2] for one in reversed(work.argv) if not one.startswith("-")), "")
+        if any(program.fullmatch(last) for program, _ in _INTERPRETERS):  # without a file, it runs its input
+            scripts.append(work.stdin)
     return [script for script in scripts if not _PLACEHOLDER.fullmatch(script.strip())]
 
 
@@ -225,19 +233,39 @@ def _scripts(argv: Sequence[str]) -> Iterator[str]:
             option = next((its for program, its in _INTERPRETERS if program.fullmatch(name)), None)
 
 
-def _operand_scripts(argv: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _program_scripts(argv: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield the scripts of programs whose arguments differ from an interpreter's, each with its program's name."""
-    for position, program in enumerate(argv):
-        name = program.rpartition("/")[2]
-        if name == "ssh":  # it joins its arguments for a remote shell
-            yield name, " ".join(argv[position + 1 :])
-        if name not in _SCRIPT_OPTIONS:
+    is_wrapped = bool(argv) and argv[0].rpartition("/")[2] in _WRAPPERS
+    for position, (before, program) in enumerate(pairwise(("", *(argv if is_wrapped else argv[:1])))):
+        name, rest = program.rpartition("/")[2], argv[position + 1 :]
+        if before == "-e":  # as in `rsync -e ssh`
             continue
-        rest, (option, has_operand) = argv[position + 1 :], _SCRIPT_OPTIONS[name]
-        scripts = [one for before, one in pairwise(rest) if re.fullmatch(option, before)]
-        scripts += [one for one in rest if re.match(f"({option})=", one)]
-        if has_operand and not scripts and "-f" not in rest:
-            values = {at + 1 for at, one in enumerate(rest) if one in ("-F", "-v", "--arg", "--argjson")}
-            values |= {at + 2 for at, one in enumerate(rest) if one in ("--arg", "--argjson")}
-            scripts = [one for at, one in enumerate(rest) if at not in values and not one.startswith("-")][:1]
-        yield from ((name, script) for script in scripts)
+        if name == "ssh":
+            yield " ".join(rest), name
+        elif name in _SHELL_WRAPPERS:
+            others = [at for at, one in enumerate(rest) if not re.fullmatch(r"-.*|[\d.]+", one)][1:]
+            own = rest[: others[0] + 1] if others else rest  # the second operand may be a program with options
+            yield from ((script, name) for script in _values_of("-l?c|--command=?", own))
+        elif name in _FILTERS and not any(re.match("-f|--file", one) for one in rest):
+            values = {at + 1 for at, one in enumerate(rest) if one in _FILTERS[name]}
+            values |= {at + 2 for at, one in enumerate(rest) if one.startswith("--arg")}
+            operands = [one for at, one in enumerate(rest) if one and at not in values and not one.startswith("-")]
+            given = _values_of("-[nrsEz]*e|--expression=?", rest) if name == "sed" else []
+            yield from ((script, name) for script in given or operands[:1])
+
+
+def _values_of(option: str, arguments: Sequence[str]) -> list[str]:
+    """Return the arguments that follow an option, or that begin with it and include its value."""
+    return [
+        one
+        for before, one in pairwise(("", *arguments))
+        if re.fullmatch(option, before) or (re.match(option, one) and not re.fullmatch(option, one))
+    ]
+
+
+def _is_plain(text: str, script: str, program: str) -> bool:
+    """Whether an inserted text stays one word of data in a script of this program."""
+    if program == "sed":
+        delimiters = re.findall(r"(?:(?:^|^-\w*e|[^A-Za-z])[sy]|(?:^|[;,\s])(?=/))(\W)", script)
+        return bool(_is_word(text)) and not any(one in text for one in delimiters)
+    return bool(_is_word(text)) and not (program == "ssh" and text.startswith("-"))

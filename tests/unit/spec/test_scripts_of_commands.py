@@ -25,6 +25,11 @@ def filled(line: str, item: str, stdin: str = "", *, is_stored: bool = False) ->
         "flock lock -c /bin/{item}",
         "su ada --command=/bin/{item}",
         "ssh host cat {item}",
+        "sed -es/a/{item}/",
+        "sed -i '' -l 5 s/a/{item}/ file",
+        "su -lc ./{item}",
+        "flock -w 5 lock -c ./{item}",
+        "jq --indent 1 .{item}",
     ],
 )
 def test_a_script_takes_only_a_plain_word(line: str):
@@ -36,13 +41,24 @@ def test_a_script_takes_only_a_plain_word(line: str):
 
 def test_the_standard_input_may_be_a_script():
     assert filled("sh", "a;b", "{item}\n").stdin == "a;b\n"
+    assert filled("python app.py", "Jan Müller", "name={item}").stdin == "name=Jan Müller"
     with pytest.raises(ValueError, match="run as code"):
         filled("sh", "a;b", "/bin/{item}")
 
 
-def test_a_slash_ends_no_part_of_a_command_of_sed():
-    with pytest.raises(ValueError, match="run as code"):
-        filled("sed s/x/{item}/ file", "a/w/tmp/b")
+@pytest.mark.parametrize(
+    ("line", "plain", "hostile", "remedy"),
+    [
+        ("sed s/x/{item}/", "a@b.de", "a/w/tmp/b", "delimiter"),
+        ("sed /{item}/d", "12:30", "a/w/tmp/b", "delimiter"),
+        ("sed -e s,/x,{item},", "/usr/local", "a,e", "delimiter"),
+        ("ssh {item} uptime", "ada@host-1", "-oProxyCommand=/bin/true", "stdin"),
+    ],
+)
+def test_a_plain_word_can_be_code_too(line: str, plain: str, hostile: str, remedy: str):
+    assert plain in " ".join(filled(line, plain).argv)
+    with pytest.raises(ValueError, match=remedy):
+        filled(line, hostile)
 
 
 @pytest.mark.parametrize(
@@ -55,6 +71,12 @@ def test_a_slash_ends_no_part_of_a_command_of_sed():
         "jq -e --arg name in/{item} .a in/{item}",
         "flock lock gzip in/{item}",
         "gzip -c in/{item}",
+        "flock lock wc -c ./{item}",
+        "sudo rsync -e ssh backup/ {item}",
+        "tar -C /backup/ssh -xf in/{item}",
+        "grep sed logs/{item}",
+        "sed --file=x.sed in/{item}",
+        "awk -fsum.awk in/{item}",
         "cp {item} --target=out/{item}.pdf",
     ],
 )

@@ -137,8 +137,8 @@ def start(
     uid = state.index.jobs.get(request.id)
     holder, earlier = archived if uid is None else state.calls[uid], None
     if holder is not None or request.id in state.taken_ids:
-        # A key can be guessed, so somebody else may have taken its id. A start that has joined a job leaves no name.
-        if token.derives_id and (holder is None or holder.request.by != request.by):
+        taken_by = state.taken_ids[request.id].by if holder is None else holder.request.by
+        if token.derives_id and taken_by not in ("", request.by):  # a key can be guessed, and so can its id
             request = replace(request, id=new_id(request.id.rpartition("-")[0], SystemRandom(), state.clock.wall_ms))
             admitted = replace(admitted, request=request)
         else:

@@ -364,6 +364,7 @@ class TakenId(Record, frozen=True):
     uid: int
     check_at_ms: Millis
     project: str = DEFAULT_PROJECT
+    by: Annotated[str, Since(5)] = ""  #: the sender of the call that has joined; "" if it is unknown
 
 
 class Acknowledgement(Record, frozen=True):

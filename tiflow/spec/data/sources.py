@@ -24,7 +24,6 @@ from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, JobSpec, ScheduledTime, TaskSpec
 
 CHARS_MAX = 512 << 20  #: total length of the items that a client reads
-_MASKED = re.compile(rf"(=|://|: |Bearer ){re.escape(MASK)}(?![*\w])")  #: as in the items that results show
 _ESCAPED = re.compile(r"\[([^\]!])\]")
 
 
@@ -58,24 +57,39 @@ def read_items(
         with open(file, "rb", opener=opener) as source:
             data = source.read(chars_max + 1)
     except OSError as error:
-        raise InvalidArgument(f"{name}: cannot be read ({error.strerror}); specify an existing file") from None
+        remedy = "allow its user to read it" if isinstance(error, PermissionError) else "specify an existing file"
+        raise InvalidArgument(f"{name}: cannot be read ({error.strerror}); {remedy}") from None
     _check_size(len(data), chars_max, name)
-    return items_in(data, name, has_rows=has_rows)
+    return items_in(data, name, has_rows=has_rows, is_of_schedule=opener is not None)
 
 
-def items_in(data: bytes, name: str, *, has_rows: bool) -> Iterable[Any]:
+def items_in(data: bytes, name: str, *, has_rows: bool, is_of_schedule: bool = False) -> Iterable[Any]:
     """Return the lines of a list, or the rows of a table. Raises InvalidArgument, also during the iteration."""
     text = decode_text(data, name)
-    text = text.replace("\ufeff", "")  # files that were joined have several marks
-    if MASK in text and (masked := _MASKED.search(text)):
-        line = len(re.split(r"\r\n?|\n", text[: masked.start()]))
-        raise InvalidArgument(f"{name}: line {line} has a value that tiflow has masked as {MASK}; restore the value")
+    if "\ufeff" in text:  # files that were joined have several marks
+        text = re.sub("(?<![^\r\n])\ufeff", "", text)
+    if not is_of_schedule and (MASK in text or "\ufeff" in text):
+        _check_lines(text, name)
     if has_rows:
         from tiflow.spec.data.tables import rows  # most programs read no table
 
         return rows(text, name)
     lines = re.split("[\r\n]", text)  # `splitlines` would also split at form feeds and Unicode separators
     return [line for line in map(str.strip, lines) if line.strip(',;"\t \xa0')]  # an empty row may be ;; or ""
+
+
+def _check_lines(text: str, name: str) -> None:
+    """Raise InvalidArgument for a line that joins two files, or has a value that tiflow has masked in a result."""
+    from tiflow.base.secret_patterns import masked_text  # most lists need no check
+
+    secret = "x" * 40
+    for number, line in enumerate(re.split(r"\r\n?|\n", text), 1):
+        if "\ufeff" in line:
+            raise InvalidArgument(f"{name}: line {number} has an invisible byte order mark; type the line again")
+        if MASK in line:
+            restored = line.replace(MASK, secret).replace('""', '"')
+            if masked_text(restored).count(secret) < restored.count(secret):
+                raise InvalidArgument(f"{name}: line {number} has a value that tiflow has masked; restore it")
 
 
 def source_at(task: TaskSpec, scheduled: ScheduledTime | None) -> tuple[str, str]:

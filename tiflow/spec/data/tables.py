@@ -35,8 +35,7 @@ def _blocks(text: str, name: str) -> Iterator[Iterator[dict[str, str]]]:
         reader = _reader(text, separator, strict=True)
         done = next(islice((number for number, row in enumerate(reader, 1) if _is_filled(row)), titles, None))
         *above, header = islice(_reader(text, separator), done)
-        if not declared:
-            _check_titles(text, above, separator)
+        _check_titles(text, above, separator)
         named = list(filter(None, keys))
         secrets = {column: key for column, key in enumerate(keys) if is_secret_name(key)}
         while block := list(islice(reader, _BLOCK_ROWS)):
@@ -133,7 +132,7 @@ def _check_titles(text: str, above: list[list[str]], separator: str) -> None:
 def _check_block(block: list[list[str]], first: int, header: list[str], secrets: dict[int, str]) -> None:
     """Raise ValueError for rows that are no data: the header of a second export, or a row that tiflow has masked."""
     if header in block:
-        raise ValueError(f"row {first + block.index(header)} repeats the header; remove it")
+        raise ValueError(f"row {first + block.index(header)} repeats the header; remove it, or rename a column")
     for column, key in secrets.items():
         for number, row in enumerate(block, first):
             if row[column : column + 1] == [MASK]:

@@ -381,3 +381,17 @@ def test_another_kind_of_token_cannot_take_over_the_receipt_of_an_outbox():
     start(cluster, JobSpec("row", TASK), f"{KEY}@0")
     with pytest.raises(FailedPrecondition, match="already used for job row"):
         start(cluster, JobSpec("other", TASK), f"{KEY}#1")
+
+
+def test_a_keyed_start_that_has_joined_a_job_is_recognized_without_its_receipt():
+    cluster = Cluster()
+    first = start(cluster, job_file(unique="u"))
+    spec = job_file(id=f"job-{KEY[:20]}", unique="u", **{"if-exists": "join"})
+    token = replace(starting.token_of(f"{KEY}=1", cluster.now_ms, spec.id), derives_id=True)
+    cluster.run(starting.start, admission.admit(spec, "ada"), token)
+    cluster.run(lambda state: state.receipts.delete(token.client))
+    other = admission.admit(job_file(id=spec.id), "ada")
+
+    assert cluster.run(starting.start, admission.admit(spec, "ada"), token).uid == first.uid
+    with pytest.raises(AlreadyExists):
+        cluster.run(starting.start, other, replace(token, number=2))

@@ -62,7 +62,8 @@ def take_id(state: State, request: CallRequest, joined: Call, level: Level) -> N
     if request.id not in state.index.jobs and request.id not in state.taken_ids:
         check_quota(state, request.project, min(level, Level.RUNNING), sizes.ROW_BYTES)
         check_at_ms = state.clock.now_ms + state.bounds.repeat_window_ms
-        state.taken_ids.put(TakenId(request.id, joined.uid, check_at_ms, request.project))
+        by = request.by if state.is_upgraded else ""
+        state.taken_ids.put(TakenId(request.id, joined.uid, check_at_ms, request.project, by))
 
 
 def make_room(state: State, token: Token) -> None:
