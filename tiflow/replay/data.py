@@ -15,7 +15,7 @@ from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.raised import Raised
 from tiflow.python.running import WorkflowAttempt, WorkflowHost
 from tiflow.replay.history import ask
-from tiflow.spec.model import ERROR_CHARS_MAX, INLINE_BYTES_MAX, Blob
+from tiflow.spec.model import COLLECTED_INLINE_BYTES_MAX, ERROR_CHARS_MAX, INLINE_BYTES_MAX, Blob
 from tiflow.spec.steps import Data, StepOutcome, StepRequest
 
 if TYPE_CHECKING:
@@ -24,11 +24,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STORE_S_MAX = 60.0  #: how long to wait for the holders of a blob to restart
+TINY_BYTES_MAX = 1 << 10  #: about what the reference to a blob and its preview take
 
 
 class WorkerStore:
     """The blobs of a worker process. A storage error fails the task, because the function must not see the error. If
     there is no room for a value, or a machine does not answer, the task waits, so that no step has to run again."""
+
+    needs_blobs = False  #: see `StepReply`
 
     def __init__(self, process: WorkflowHost, attempt: WorkflowAttempt) -> None:
         self._process, self._blob_dir, self._project = process, attempt.blob_dir, attempt.project
@@ -39,9 +42,9 @@ class WorkerStore:
         """Release the uploads. An idle worker process would not collect the cycles that refer to this object."""
         self._uploads.clear()
 
-    def keep(self, data: bytes) -> Data:
+    def keep(self, data: bytes, inline_bytes_max: int = INLINE_BYTES_MAX) -> Data:
         """Return the data if it fits into the log, and otherwise its blob."""
-        return data if len(data) <= INLINE_BYTES_MAX else self.upload(data)
+        return data if len(data) <= inline_bytes_max else self.upload(data)
 
     def upload(self, data: bytes) -> Blob:
         return self._with_retries(partial(self._upload, data))
@@ -60,12 +63,12 @@ class WorkerStore:
         return _context_for_clients().run(_download, project, blob)
 
     def success(self, encoded: bytes) -> StepOutcome:
-        data = self.keep(encoded)
+        data = self.keep(encoded, TINY_BYTES_MAX if self.needs_blobs else INLINE_BYTES_MAX)
         text = previews.result_text(encoded) if isinstance(data, Blob) else ""
         return StepOutcome(data, text=text)
 
     def failure(self, raised: Raised) -> StepOutcome:
-        data = self.keep(raised.encode())
+        data = self.keep(raised.encode(), COLLECTED_INLINE_BYTES_MAX if self.needs_blobs else INLINE_BYTES_MAX)
         text = previews.printable_traceback(raised.trace) if isinstance(data, Blob) else ""
         return StepOutcome(data, raised.description, text)
 

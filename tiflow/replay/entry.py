@@ -268,6 +268,7 @@ def run_step(
     number, pickled = item.earlier + attempt.number, store.read(item.pickled)
     job = attempt_of_job(attempt)._replace(task_index=int(task_variables().get("TIFLOW_INDEX", "0")))
     step = function, item.step, item.path, item.has_used_key, 0, number, pickled, inputs, retry
+    store.needs_blobs = attempt.spec.is_replayed
     outcome = perform(*step, job, process, attempt, store)
     if process.stopped:
         raise TaskStopped

@@ -104,7 +104,7 @@ class WorkflowHistory:
         self.with_used_keys: set[int] = set()  #: the steps that have the key of one of those, but other arguments
         self._unconfirmed: tuple[FinishedStep, ...] = ()  #: the newest step, if it may not be durable yet
         self.crash: Crash | None = None  #: see `StepReply`
-        self.must_yield_slot = False  #: see `StepReply`
+        self.must_yield_slot = self.needs_blobs = False  #: see `StepReply`
         self.losses = self.attempt_floor = 0  #: see `StepReply`
         self.cancel_order = 0  #: see `StepReply`. It never changes, because canceling a job stops its process
         self.has_raised = False  #: whether the function has received `Canceled`
@@ -342,7 +342,7 @@ class WorkflowHistory:
 
     def _take(self, reply: StepReply) -> None:
         self.crash, self.losses, self.attempt_floor = reply.crash, reply.losses, reply.attempt_floor
-        self.must_yield_slot = reply.must_yield_slot
+        self.must_yield_slot, self.needs_blobs = reply.must_yield_slot, reply.needs_blobs
         self._renewals = reply.renewals or self._renewals
         for used in reply.used_keys:
             self.used_keys[used.path] = used

@@ -187,6 +187,7 @@ class Replay:
         if spec.needs or self._unsent:
             self._waiter.wait_for_all(spec.needs)
         self.history.confirm()
+        self._store.needs_blobs = self.history.needs_blobs
         if self.history.is_spare:
             self.history.wait_for_slot(spec.number)
         assert traits.options is not None

@@ -491,7 +491,8 @@ class TaskSpec(Record, frozen=True):
     preemptible: bool = False  #: whether a more urgent task may stop an attempt, which then runs again
     show_values: bool = True  #: whether users see previews of the tasks' arguments and results
     #: Whether a workflow may record the result as the value of a step. The leader sets this. A large result then
-    #: becomes a blob even if there is a shared store, because it must outlive its job.
+    #: becomes a blob even if there is a shared store, because it must outlive its job. A Python step always
+    #: treats its result that way, so there this field means `StepReply.needs_blobs`.
     is_replayed: bool = False
     #: how long an attempt may go without a report, a checkpoint or a published value; 0 means unlimited
     heartbeat_ms: Annotated[Millis, Between(0, TIMEOUT_MS_MAX)] = 0

@@ -443,6 +443,7 @@ class StepReply(Record, frozen=True):
     must_yield_slot: bool = False  #: whether other work should get the slot before the next timed step
     is_spare: bool = False  #: whether the function is in the spare process of its executor, where it runs no step
     used_keys: tuple[StepSpec, ...] = ()  #: like `renewals`: the calls that retries have repeated with their keys
+    needs_blobs: bool = False  #: whether the workflow's steps are so large that all but tiny values must become blobs
 
 
 EXIT: Final = StepReply(must_exit=True)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from tiflow.master.translation import outcomes, payloads
 from tiflow.sched.actions.lookup import call_with_old_code
 from tiflow.sched.actions.workflows.signals import unclaimed_steps
+from tiflow.sched.actions.workflows.steps import needs_blobs
 from tiflow.sched.state import calls, parts
 from tiflow.sched.state.calls import CANCELLATIONS, Call, Code
 from tiflow.sched.state.state import State
@@ -49,7 +50,8 @@ def task_spec_of_step(state: State, call: Call, task: TaskSpec) -> TaskSpec:
         assert row.outcome is not None
         blobs.update(dict.fromkeys(row.outcome.blobs))
     work = replace(task.work, code=workflow.code, deployed=workflow.deployed)
-    return replace(task, work=work, attachments=(*task.attachments, *map(Attachment, blobs)))
+    attachments = (*task.attachments, *map(Attachment, blobs))
+    return replace(task, work=work, attachments=attachments, is_replayed=needs_blobs(state, call.owner))
 
 
 def inputs_of(state: State, call: Call, start: int = 0, stop: int | None = None) -> list[parts.Step]:

@@ -28,6 +28,7 @@ from tiflow.sched.actions.lookup import call_with_old_code, key_of, leased_call,
 from tiflow.sched.actions.quotas import Level, QuotaExceeded, check_quota, has_room_to_run
 from tiflow.sched.actions.workflows import LeaseHolder, history, moved_calls
 from tiflow.sched.actions.workflows.children import has_same_arguments
+from tiflow.sched.actions.workflows.steps import needs_blobs
 from tiflow.sched.state import calls, parts, sizes
 from tiflow.sched.state.calls import Call, Code, Kind
 from tiflow.sched.state.state import State
@@ -535,6 +536,7 @@ def reply(state: State, admitted: CheckedSteps) -> StepReply:
         renewals=update.renewals,
         used_keys=update.used_keys,
         is_spare=call.lease is not None and call.lease.seat.is_spare,
+        needs_blobs=state.is_upgraded and needs_blobs(state, holder.uid),
     )
 
 

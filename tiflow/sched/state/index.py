@@ -210,6 +210,8 @@ class Index:
         self.open_steps: SortedSet[tuple[int, int]] = SortedSet()  #: workflow, number
         self.listeners: SortedSet[tuple[int, str, int]] = SortedSet()  #: workflow, name of the signal, step
         self.inbox: SortedSet[tuple[int, str, int, str]] = SortedSet()  #: workflow, name, arrival, token
+        #: by workflow, the bytes of its signals' values and replies, also of the values that its steps have received
+        self.signal_bytes = Counter[int]()
         self.received: SortedSet[tuple[int, int, str]] = SortedSet()  #: workflow, arrival, token
         self.start_signals: SortedSet[tuple[int, int, str]] = SortedSet()  #: likewise, for unreceived start signals
 
@@ -649,6 +651,8 @@ class Index:
             self.step_order.update((step.uid, step.order, step.number), sign)
             if step.outcome is None:
                 self._count_open_step(step, key, sign)
+            elif step.signal:
+                add_to(self.signal_bytes, step.uid, sign * sum(map(len, step.outcome.values)))
 
     def _count_open_step(self, step: Step, key: tuple[int, int], sign: int) -> None:
         self.open_steps.update(key, sign)
@@ -661,6 +665,7 @@ class Index:
     def count_signal(self, signal: Signal, sign: int) -> None:
         self.parts.update((signal.uid, "signals", (signal.uid, signal.token)), sign)
         self.charge(signal.project, sign * sizes.signal_bytes(signal))
+        add_to(self.signal_bytes, signal.uid, sign * (len(signal.value) + len(signal.reply)))
         if signal.is_received:
             self.received.update((signal.uid, signal.arrival, signal.token), sign)
         else:

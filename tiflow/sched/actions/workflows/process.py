@@ -21,6 +21,7 @@ from tiflow.sched.actions.schedules import runs
 from tiflow.sched.actions.workflows import children, history, moved_calls, signals
 from tiflow.sched.actions.workflows.steps import (
     add_step,
+    bytes_of_steps,
     cancellation_of,
     delete_step,
     end_owned,
@@ -464,7 +465,7 @@ def _admit_step(state: State, holder: LeaseHolder, spec: StepSpec) -> Call | Non
 
 def _is_full(state: State, uid: int) -> bool:
     progress, bounds = state.workflows[uid], state.bounds
-    return progress.steps >= bounds.steps_max or progress.size_bytes >= bounds.workflow_bytes_max
+    return progress.steps >= bounds.steps_max or bytes_of_steps(state, uid) >= bounds.workflow_bytes_max
 
 
 def _request_of_step(state: State, workflow: Call, spec: StepSpec, request: CallRequest) -> CallRequest:

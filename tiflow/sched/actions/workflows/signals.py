@@ -49,10 +49,11 @@ def send_signal(
     if job.stop is not None or job.outcome is not None or (_has_recorded_end(state, job.uid) and not is_of_start):
         raise FailedPrecondition(f"job {job_id} no longer accepts signals, because it has ended or is being stopped")
     progress = state.workflows[job.uid]
-    if progress.signals >= bounds.signals_max or progress.size_bytes >= bounds.workflow_bytes_max // 2:
+    size_bytes = state.index.signal_bytes[job.uid] + len(value)
+    if progress.signals >= bounds.signals_max or size_bytes > bounds.signal_bytes_max:
         raise ResourceExhausted(
-            f"job {job_id} can receive at most {bounds.signals_max} signals, and none once its steps and signals "
-            f"reach {bounds.workflow_bytes_max // 2} bytes; start another job"
+            f"job {job_id} can receive at most {bounds.signals_max} signals, with {bounds.signal_bytes_max} bytes of "
+            "values and replies; let the workflow call continue_as_new, or start another job"
         )
     signal = Signal(
         job.uid, token, name, state.new_uid(), value, project=job.request.project, is_of_start=is_of_start

@@ -103,6 +103,17 @@ def _delete_input(state: State, uid: int, number: int) -> None:
         state.inputs.delete((uid, number, 0))
 
 
+def bytes_of_steps(state: State, uid: int) -> int:
+    """Return the size of a workflow without its signals, so that no sender can make it too large."""
+    progress = state.workflows[uid]
+    return progress.size_bytes - progress.signals * sizes.ROW_BYTES - state.index.signal_bytes[uid]
+
+
+def needs_blobs(state: State, uid: int) -> bool:
+    """Whether a workflow's further values must stay out of the state."""
+    return bytes_of_steps(state, uid) >= state.bounds.inline_step_bytes_max
+
+
 def read_slice(state: State, uid: int, first: int) -> list[Step]:
     """Return a slice of a workflow's steps for a chore, in order, beginning with the number `first`."""
     keys = state.index.steps.with_prefix((uid,), state.bounds.slice_rows, (first,))
