@@ -565,6 +565,82 @@ def test_an_executor_is_bound_only_without_a_master_and_services_wait_for_their_
         wait_for_cluster(server, masters=1, executors=2)
 
 
+def test_uninstall_asks_before_it_takes_the_majority_from_other_masters(network: Network):
+    machines = first, second, third = [network.add() for _ in range(3)]
+    for machine in machines:
+        copy_software(machine, "this")
+    install(first, f"--masters {MASTERS}")
+    for machine in (second, third):
+        copy_join_file(first, machine)
+        install(machine, "--join tiflow-join.tar")
+    wait_for_cluster(first, masters=3, executors=3)
+    start_work(first)
+    in_terminal = "script --quiet --return --command '/opt/tiflow/current/install.sh uninstall' /dev/null"
+
+    def check_uninstalled(machine: Machine, output: str) -> None:
+        assert "tiflow is uninstalled" in output
+        assert "tiflow" not in machine.shell("ps -eo user:20; ls -R /usr/local/lib/systemd /etc/systemd")
+
+    def install_again(machine: Machine) -> None:
+        copy_software(machine, "this")
+        install(machine, f"--masters {MASTERS}")
+
+    check_uninstalled(third, install(third, "uninstall"))  # the two others have a majority
+    wait_for_cluster(first, masters=2, executors=2)
+
+    for machine in (first, second):  # the leader and a follower
+        before = machine.shell(FINGERPRINT)
+        for options in ("uninstall", "uninstall --delete-data"):
+            assert re.search(r"(?s)no majority.*add --yes", refusal(machine, options))
+        code, output = machine.attempt(in_terminal, stdin="\n")
+        assert (code, "anyway? [y/N]" in output, "not confirmed" in output) == (1, True, True), output
+        assert machine.shell(FINGERPRINT) == before
+    first.shell("mv /var/lib/tiflow/master/admin-token /root")
+    assert re.search(r"(?s)Cannot tell.*add --yes", refusal(first, "uninstall"))
+    first.shell("mv /root/admin-token /var/lib/tiflow/master; tiflow job run -- true")
+
+    output = second.shell(in_terminal, stdin="y\n")
+    assert "anyway? [y/N]" in output
+    check_uninstalled(second, output)
+    install_again(second)
+    wait_for_cluster(first, masters=2, executors=2)
+    check_uninstalled(second, install(second, "uninstall --yes"))
+    check_uninstalled(first, install(first, "uninstall"))  # the cluster has stopped already
+
+    for machine in machines:
+        install_again(machine)
+    wait_for_cluster(third, masters=3, executors=3)
+    finish_work(third)
+
+
+def test_a_bound_executor_runs_only_its_project_until_it_is_installed_with_a_new_token(network: Network):
+    server, other = new_server(network), network.add()
+    server.shell("systemctl disable --now tiflow-executor; tiflow project set research; tiflow project set sales")
+
+    def bind(project: str) -> None:
+        copy_software(other, "this")
+        token = server.shell(f"tiflow token create gpu --role executor --project {project} 2>/dev/null")
+        assert f"is bound to {project}" in install(other, "--executor 10.0.0.10", stdin=token)
+
+    def check_only_research_runs() -> None:
+        run_task(server, "research", "touch /marks/research")
+        (other.marks / "research").unlink()
+        assert json.loads(server.shell("tiflow job get sales:early --json"))["state"] == "waiting"
+
+    bind("research")
+    server.shell("tiflow job run --project sales --id early --detach -- touch /marks/sales")
+    check_only_research_runs()
+    repeat(other, "--upgrade")
+    other.reboot()
+    check_only_research_runs()
+
+    server.shell("tiflow executor drain gpu --wait")
+    install(other, "uninstall --delete-data")
+    server.shell("tiflow token revoke --certificates gpu; tiflow executor drain gpu --undo")
+    bind("sales")
+    eventually((other.marks / "sales").exists, WITHIN_S)
+
+
 def test_a_server_of_the_previous_release_is_upgraded_and_grows(network: Network):
     first, second, third = (network.add() for _ in range(3))
     copy_software(first, "previous")
