@@ -31,7 +31,10 @@ FAILURES: dict[str, list[Failure]] = {
         ),
         Failure(184592327656, "a retried workflow failed at a timeout that it had handled before", "replayed"),
     ],
-    "raft": [],
+    "raft": [
+        Failure(2000002278, "slow followers waited for a leader that had resigned and had room again"),
+        Failure(2000036208, "the same, while the third member was down"),
+    ],
     "sched": [
         Failure(
             452512942408, "a reserved slot idled while its owner waited behind the calls it held back", "attempts"

@@ -149,3 +149,21 @@ def test_a_leader_that_has_stepped_down_is_not_awaited_although_all_members_have
         leader.node._core._SyncObj__raftLeader = None
 
         assert world.run(2, until=world.leader)
+
+
+def test_a_leader_whose_disk_has_recovered_ends_the_wait_of_followers_that_have_stalled_before():
+    with slow_world(0, 0, 0) as world:
+        world.run(5, until=world.leader)
+        for _ in range(2):
+            for member in world.members.values():
+                member.paused_until = world.clock.now + 2
+            world.run(3.5)
+        leader = world.run(5, until=world.leader)
+        world.slow, world.write_s = leader.name, 1_000
+        world.clients.append(leader, "a")
+        assert world.run(10, until=lambda: not world.leader())
+
+        world.write_s = 0
+        world._written_at.clear()
+
+        assert world.run(3, until=world.leader)

@@ -104,6 +104,8 @@ class Election(SyncObj):  # type: ignore[misc]
             waiting_s = round(self._wal.waiting_s(), 1)
             log.error("raft_disk_stalled", waiting_s=waiting_s, disk=self._wal.space.state, action="resigning")
             self.resign()
+            # followers with extended timeouts wait for this member until it asks for votes
+            self._deadline = min(self._deadline, now + self._timing.election_max_s)
         if self.state != LEADER and not self._campaign_now and now >= self._deadline:
             self._request_pre_votes(now)
         campaigning = self._campaign_now and self.state != LEADER
@@ -123,6 +125,8 @@ class Election(SyncObj):  # type: ignore[misc]
             return
         self._deadline = now + self._retry_delay_s()
         if not self.may_vote or not self.hasQuorum or self._disk_stalled:
+            return
+        if self._delay_s and self.peers and self._wal.space.state == "full":  # it would always be first, and resign
             return
         if not self.peers:
             self._campaign_now = True
