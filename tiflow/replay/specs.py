@@ -1,12 +1,12 @@
 """The specs of the tasks and jobs that a workflow starts. They inherit its code, files, packages and secrets."""
 
-import glob
 from collections.abc import Callable, Container, Mapping
 from typing import Any
 
 from msgspec import Raw
 from msgspec.structs import replace
 
+from tiflow.base import globs
 from tiflow.python import calls, commands
 from tiflow.python.encoding import call_item
 from tiflow.python.identity import identity_of, with_filled_key, with_identity
@@ -35,7 +35,7 @@ def check_files(attempt: WorkflowAttempt, traits: StepTraits) -> None:
         return
     check_options({"outputs": traits.given.get("outputs") or None}, STEP)
     for pattern in plain(traits.given.get("inputs") or ()):
-        if not placeholders.has_any(pattern) and not any(glob.iglob(pattern, recursive=True)):
+        if not placeholders.has_any(pattern) and not any(globs.matches(pattern, "inputs")):
             reason = f"the step {traits.name} only gets the files of its workflow; set this option on the workflow"
             raise InvalidField("inputs", reason, pattern)
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from tiflow.base import globs
 from tiflow.client.shipping import program
 from tiflow.client.shipping.blobs import ClientBlobs
 from tiflow.client.shipping.checks import warn_about
@@ -159,8 +160,8 @@ def _checked(name: str, task: TaskSpec, upload: Upload | None, options: Mapping[
 def _versions_of(patterns: Any) -> list[tuple[str, int, int]]:
     """Describe the input files, so that a file is sent again after it has changed."""
     found = []
-    for pattern in patterns:
-        for name in glob.iglob(str(pattern), recursive=True):
+    for pattern in filter(None, patterns):
+        for name in globs.matches(str(pattern), "inputs"):
             with suppress(OSError):
                 status = os.stat(name)
                 found.append((name, status.st_mtime_ns, status.st_size))

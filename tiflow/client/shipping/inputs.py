@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec import Raw, msgpack
 
+from tiflow.base import globs
 from tiflow.base.paths import for_executors, with_slashes
 from tiflow.client.shipping.packing import SentFile, file_source
 from tiflow.python.encoding import CALL, call_parts
@@ -115,7 +116,7 @@ def _matches(patterns: Sequence[str], base: str, start: str) -> list[SentFile]:
         if not pattern or for_executors(pattern).startswith("/") or ".." in pattern.split("/") or "\0" in pattern:
             raise InvalidField("inputs", f"must be a relative name below {base}, which tasks use, too", pattern)
         is_found = False
-        for name in glob.iglob(pattern, root_dir=base, recursive=True):
+        for name in globs.matches(pattern, "inputs", base):
             is_found = True
             sent_name = posixpath.normpath(posixpath.join(start, with_slashes(name)))
             for source in _below(sent_name, os.path.join(base, name)):

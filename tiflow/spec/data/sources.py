@@ -8,13 +8,13 @@ import math
 import os
 import re
 import sysconfig
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from itertools import takewhile
-from time import monotonic
 from typing import Any
 
 from msgspec.structs import replace
 
+from tiflow.base import globs
 from tiflow.base.paths import with_slashes
 from tiflow.base.user_text import decode_text
 from tiflow.errors import MASK, InvalidArgument
@@ -41,8 +41,10 @@ def read_items(
     Both are absolute paths. Raises InvalidArgument if the file cannot be read, or the search takes over `limit_s`.
     """
     if pattern:
+        pattern = pattern.replace(STDLIB, sysconfig.get_path("stdlib"))
+        _check_directory(pattern)
         names, chars = set(), 0
-        for name in _matches(pattern, limit_s):
+        for name in globs.matches(pattern, "items-glob", limit_s=limit_s):
             names.add(with_slashes(name))
             chars += len(name)
             _check_size(chars, chars_max, f"items-glob = {pattern}")
@@ -100,40 +102,10 @@ def source_at(task: TaskSpec, scheduled: ScheduledTime | None) -> tuple[str, str
         raise InvalidArgument(f"{task.items_from}: {error}") from None
 
 
-def _matches(pattern: str, limit_s: float) -> Iterator[str]:
-    """Yield the matches of a pattern, one directory at a time.
-
-    A recursive `glob` may search a whole disk, and cannot be interrupted as long as it finds nothing.
-    """
-    until_s = monotonic() + limit_s
-    drive, below = os.path.splitdrive(with_slashes(pattern.replace(STDLIB, sysconfig.get_path("stdlib"))))
-    parts = re.split("/+", below)
-    _check_directory(pattern, drive, parts)
-    pending = [("", parts)]
-    while pending:
-        if monotonic() > until_s:
-            raise InvalidArgument(
-                f"items-glob = {pattern}: the search took more than {limit_s:g} s; search fewer directories"
-            )
-        directory, (part, *rest) = pending.pop()
-        if not part and rest:
-            pending.append((f"{drive}/", rest))
-        elif not part:
-            yield directory
-        elif part == "**" and not rest:
-            pending += [(directory, [""]), (directory, ["**", "*"])]
-        elif part == "**":
-            pending.append((directory, rest))
-            pending += [(directory + name, [part, *rest]) for name in glob.iglob("*/", root_dir=directory or None)]
-        elif rest:
-            pending += [(directory + name, rest) for name in glob.iglob(f"{part}/", root_dir=directory or None)]
-        else:
-            yield from (directory + name for name in glob.iglob(part, root_dir=directory or None))
-
-
-def _check_directory(pattern: str, drive: str, parts: list[str]) -> None:
+def _check_directory(pattern: str) -> None:
     """Raise InvalidArgument unless the directory in which a search begins can be read. It may not be mounted."""
-    fixed = takewhile(lambda part: not glob.has_magic(_ESCAPED.sub("", part)), parts[:-1])
+    drive, below = os.path.splitdrive(with_slashes(pattern))
+    fixed = takewhile(lambda part: not glob.has_magic(_ESCAPED.sub("", part)), re.split("/+", below)[:-1])
     directory = drive + "".join(_ESCAPED.sub(r"\1", part) + "/" for part in fixed)
     try:
         os.scandir(directory or ".").close()

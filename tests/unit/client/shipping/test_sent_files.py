@@ -13,7 +13,9 @@ import pytest
 
 from tests.unit.client.project_files import write
 from tests.unit.exec.conftest import context_in
+from tiflow.client.futures.templates import _versions_of
 from tiflow.client.shipping import working_dir
+from tiflow.client.shipping.inputs import shared_inputs
 from tiflow.client.shipping.sent_files import ship_files
 from tiflow.errors import InvalidArgument, NoSpace
 from tiflow.exec.agent.actions import Assignment
@@ -142,6 +144,17 @@ def test_the_import_path_never_leads_to_the_original(tmp_path: Path):
     task = shipped(Files(f"{tmp_path}/app/jobs", f"{tmp_path}/app"), Python("a:f", path))
 
     assert (task.files.start, task.work.path) == ("jobs", ("lib", "..", "../src", "/opt/shared"))
+
+
+def test_links_to_parents_repeat_no_file(tmp_path: Path):
+    write(tmp_path, {"files/a.txt": "", ".hidden": ""})
+    assert [one.name for one in shared_inputs(Files(str(tmp_path), inputs=("**",)), ".")] == ["files", "files/a.txt"]
+    (tmp_path / "files/all").symlink_to("..")
+    (tmp_path / "files/itself").symlink_to("itself")
+
+    assert [one.name for one in shared_inputs(Files(str(tmp_path), inputs=("**/*.txt",)), ".")] == ["files/a.txt"]
+    assert len(_versions_of([f"{tmp_path}/**/*.txt"])) == 1
+    assert len(list(working_dir.walk(str(tmp_path)))) == 5
 
 
 def test_a_task_needs_only_a_small_part_of_many_inputs(tmp_path: Path):

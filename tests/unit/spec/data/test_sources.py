@@ -28,9 +28,9 @@ def test_patterns_match_as_in_the_standard_library(tmp_path: Path):
 
 
 def test_a_search_that_finds_nothing_ends_at_its_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("tiflow.spec.data.sources.monotonic", count().__next__)
-    for name in "ab":
-        (tmp_path / name).symlink_to(".")
+    monkeypatch.setattr("tiflow.base.globs.monotonic", count().__next__)
+    for number in range(100):
+        (tmp_path / str(number)).mkdir()
     with pytest.raises(InvalidArgument, match="the search took more than 100 s"):
         read_items(f"{tmp_path}/**/none", "", 100)
 
@@ -44,3 +44,17 @@ def test_a_file_whose_name_is_not_utf_8_is_named(tmp_path: Path):
     (tmp_path / os.fsdecode(b"caf\xe9")).touch()
     with pytest.raises(InvalidArgument, match=r"caf\\xe9' is not UTF-8; rename"):
         read_items(f"{tmp_path}/*", "")
+
+
+def test_links_to_parents_repeat_no_item_and_other_loops_are_refused(tmp_path: Path):
+    for month, parent in (("11", ".."), ("12", "../..")):
+        (tmp_path / month).mkdir()
+        (tmp_path / month / "all").symlink_to(parent)
+        (tmp_path / month / "same").symlink_to(".")
+    (tmp_path / "11/a.txt").touch()
+    assert read_items(f"{tmp_path}/**/*.txt", "", 10) == [f"{tmp_path}/11/a.txt"]
+
+    (tmp_path / "11/next").symlink_to("../12")
+    (tmp_path / "12/previous").symlink_to("../11")
+    with pytest.raises(InvalidArgument, match=r"items-glob = .*/(next|previous) is in a loop of links; remove it"):
+        read_items(f"{tmp_path}/**/*.txt", "", 10)
