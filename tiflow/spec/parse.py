@@ -94,11 +94,11 @@ def check_memory_unit(options: Mapping[str, Any]) -> None:
         raise InvalidArgument(f'memory = {text}: a number without a unit means bytes; add one, as in "{text}MiB"')
 
 
-def parse_labels(pairs: Iterable[str], key: str) -> dict[str, str]:
+def parse_labels(pairs: Iterable[str], key: str, *, of_jobs: bool = False) -> dict[str, str]:
     """Parse labels such as `["zone=eu", "disk=ssd"]` into a dict."""
     labels = parse_pairs(pairs, key, "zone=eu")
     for label, value in labels.items():
-        check_label(label, value, key)
+        check_label(label, "" if of_jobs else value, key)  # a job may have any text as a value
     return labels
 
 

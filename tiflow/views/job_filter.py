@@ -207,7 +207,7 @@ class JobFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_un
         """Raises InvalidArgument."""
         from tiflow.spec.parse import parse_labels
 
-        return parse_labels(self.label, "label")
+        return parse_labels(self.label, "label", of_jobs=True)
 
     def matcher(self) -> Callable[[Candidate], bool]:
         """Return a predicate that applies the rules of all fields that are set. Raises InvalidArgument."""
