@@ -23,3 +23,26 @@ def test_every_label_that_is_stored_can_be_searched(client: tiflow.Client, clust
     assert [one.id for one in client.jobs(labels={"customer": name})] == wanted
     assert [one["id"] for one in Http.of(cluster)("GET", f"jobs?{urlencode({'label': pair})}")["jobs"]] == wanted
     assert cluster.cli("job", "list", "--label", pair, "-q", check=True).stdout.split() == wanted
+
+
+def nested(depth: int) -> Any:
+    return reduce(lambda inner, _: [inner], range(depth), "a")
+
+
+def test_python_refuses_what_is_too_deep_or_too_long(client: tiflow.Client):
+    circle: list[Any] = []
+    circle.append(circle)
+    chain = reduce(lambda inner, _: invoice.options(on_failure=inner), range(2_000), invoice)
+    limited = invoice.options(limit=tiflow.Limit("nested", concurrency=1, key="customer"))
+
+    limited.start(nested(16)).wait()
+    with pytest.raises(InvalidArgument, match="more than 16 levels; pass a flat tuple"):
+        limited.start(nested(17))
+    with pytest.raises(InvalidArgument, match="item: contains itself"):
+        tiflow.command(["echo", "{item}"]).start(circle)
+    with pytest.raises(InvalidArgument, match="an argument is nested more than 100 levels deep"):
+        client.schedules.create("deep", "shop/report", "@daily", kwargs={"a": circle})
+    with pytest.raises(InvalidArgument, match="at most 3 jobs can follow each other"):
+        chain.start()
+    with pytest.raises(InvalidArgument, match="items: must be at most 10000000"):
+        invoice.map(range(10_000_001))

@@ -35,7 +35,10 @@ def elided(text: str, chars_max: int) -> str:
 def show(value: Any) -> str:
     """Format a value as in a settings file, redacted and cut to 80 characters."""
     value = value[:8_192] if isinstance(value, str) else value  # the string may be megabytes long
-    text = redact(json.dumps(value, ensure_ascii=False, default=str)).encode(errors="backslashreplace").decode()
+    try:
+        text = redact(json.dumps(value, ensure_ascii=False, default=str)).encode(errors="backslashreplace").decode()
+    except RecursionError:
+        return "(a deeply nested value)"
     if len(text) <= 80:
         return text
     return f"{text[:77]}..."

@@ -8,6 +8,7 @@ from typing import Any, TypeAlias, get_args
 import msgspec
 from msgspec import Struct
 
+from tiflow.base.counting import DEPTH_MAX, TOO_DEEP
 from tiflow.base.suggestions import suggest
 from tiflow.base.text import show
 from tiflow.base.user_text import read_text
@@ -15,6 +16,7 @@ from tiflow.errors import InvalidArgument
 
 Where: TypeAlias = Callable[[str], str]  #: maps a key to its name in errors: `--addr` or `conf/master.toml: addr`
 BACKSLASH = "in double quotes, a backslash begins an escape; write a Windows path with forward slashes"
+_has_deep_key = re.compile(rf"(?m)^[ \t\[]*(?:[\w-]+\.){{{DEPTH_MAX}}}[\w.-]+ *[=\]]").search
 _is_path_key = re.compile(r"(.*-)?(file|dir|path|glob|table|cwd|inputs|outputs|packages)").fullmatch
 
 
@@ -31,7 +33,11 @@ def read_toml(path: str, key: str) -> dict[str, Any]:
 def parse_toml(text: str, name: str) -> dict[str, Any]:
     """Raises InvalidArgument."""
     try:
+        if _has_deep_key(text):  # tomllib would need time and memory in the square of its depth
+            raise RecursionError
         return tomllib.loads(text)
+    except RecursionError:
+        raise InvalidArgument(f"{name}: {TOO_DEEP}") from None
     except ValueError as error:
         is_escape = re.match("Unescaped|Escaped|Invalid hex", str(error))
         remedy = BACKSLASH if is_escape else "strings need quotes, and tables a [name]"

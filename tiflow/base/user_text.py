@@ -2,8 +2,11 @@
 
 import os
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+from typing import Any
 
 from tiflow.errors import InvalidArgument
+
+BYTES_MAX = 512 << 20
 
 
 def decode_text(data: bytes, name: str) -> str:
@@ -28,4 +31,14 @@ def decode_lines(data: bytes, name: str) -> str:
 def read_text(path: str | os.PathLike[str]) -> str:
     """Return the text of a file, with LF as its line end. Raises InvalidArgument and OSError."""
     with open(path, "rb") as file:
-        return decode_lines(file.read(), os.fspath(path))
+        return decode_lines(read_all(file, os.fspath(path)), os.fspath(path))
+
+
+def read_all(file: Any, name: str) -> bytes:
+    """Read a file or a pipe, which may be endless. Raises InvalidArgument and OSError."""
+    data = bytearray()
+    while part := file.read1(1 << 16):  # unlike `read`, this needs only one Ctrl-D in a terminal
+        data += part
+        if len(data) > BYTES_MAX:
+            raise InvalidArgument(f"{name}: must have at most {BYTES_MAX >> 20} MiB; use a smaller file")
+    return bytes(data)

@@ -201,10 +201,13 @@ def plain_item(value: Any, value_of: Callable[[Any], Any] = wait_for_value) -> A
         return plain_item(value_of(value), value_of)
     if isinstance(value, os.PathLike):
         return os.fspath(value)
-    if isinstance(value, list | tuple):
-        return [plain_item(part, value_of) for part in value]
-    if isinstance(value, dict):
-        return {key: plain_item(part, value_of) for key, part in value.items()}
+    try:
+        if isinstance(value, list | tuple):
+            return [plain_item(part, value_of) for part in value]
+        if isinstance(value, dict):
+            return {key: plain_item(part, value_of) for key, part in value.items()}
+    except RecursionError:
+        raise InvalidArgument("item: contains itself, or is nested too deeply; flatten it") from None
     reason = "must be a string, a path, or a value that can be written as JSON"
     if isinstance(value, bytes | bytearray):
         raise InvalidArgument(f"item = {value!r:.80}: {reason}; decode it")

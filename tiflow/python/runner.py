@@ -32,7 +32,7 @@ from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Parameter, check_fit
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import NO_APP, Millis
+from tiflow.spec.model import NO_APP, TASKS_PER_JOB_MAX, Millis
 from tiflow.spec.option_kinds import CALL_KINDS
 from tiflow.spec.options import FOLLOW_UPS, NEED_RETRIES, STEP, Place, retry_functions
 from tiflow.spec.steps import WAIT_MS_MAX
@@ -389,11 +389,13 @@ def _with_follow_ups(defaults: dict[str, Any], function: Function) -> dict[str, 
 
 
 def check_iterables(method: str, iterables: tuple[Iterable[Any], ...]) -> None:
-    """Raise TypeError unless these are the items of a map."""
+    """Raise TypeError or InvalidArgument unless these are the items of a map."""
     if not iterables:
         raise TypeError(f"{method} needs at least one iterable, as in fetch.{method}(urls)")
     if any(isinstance(one, Future) for one in iterables):
         raise TypeError(f"{method} needs the items now, not a future of them; write {method}(future.result())")
+    if any(isinstance(one, range) and one[TASKS_PER_JOB_MAX:] for one in iterables):  # before it fills the memory
+        raise InvalidArgument(f"items: must be at most {TASKS_PER_JOB_MAX}; process several items per task")
 
 
 def name_of(function: object) -> str:

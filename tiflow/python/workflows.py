@@ -16,6 +16,8 @@ from tiflow.python.limits import KeyReader, with_own_limit
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.runner import Function, options_for
 from tiflow.spec.data.items import items_encode
+from tiflow.spec.field_errors import InvalidField
+from tiflow.spec.follow_ups import DEPTH_MAX, TOO_DEEP
 from tiflow.spec.limit_option import with_keys
 from tiflow.spec.model import Attachment, Blob, JobSpec, TaskSpec
 from tiflow.spec.options import FOLLOW_UPS, START, TASK, WORKFLOW, check_options, plain
@@ -211,6 +213,11 @@ def with_jobs(workflow: Function, spec_of: Callable[[Function], JobSpec]) -> dic
     place = WORKFLOW if workflow.is_workflow else START
     options = options_for(workflow, place)
     if not options.keys().isdisjoint(FOLLOW_UPS):
+        level = [workflow]
+        for _ in range(DEPTH_MAX + 1):  # before any spec is built
+            level = [one for before in level for one in follow_ups_of(before).values()]
+        if level:
+            raise InvalidField(next(iter(follow_ups_of(workflow))), TOO_DEEP)
         options |= {key: spec_of(follow_up) for key, follow_up in follow_ups_of(workflow).items()}
     given = check_options(options, place)
     if workflow.is_workflow:

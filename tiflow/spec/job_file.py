@@ -25,6 +25,7 @@ from tiflow.base.decoders import decoder
 from tiflow.base.paths import is_of_executors, with_slashes
 from tiflow.base.text import show
 from tiflow.base.toml import check_keys, read_toml, type_error
+from tiflow.base.user_text import read_all
 from tiflow.errors import InvalidArgument
 from tiflow.spec import placeholders
 from tiflow.spec.data.items import items_count, items_encode
@@ -398,7 +399,8 @@ def _items(file: TasksFile, at: str, directory: Path | None) -> dict[str, Any]:
     if file.items is None and name is None:
         return {"count": 1 if file.count is None else file.count}
     try:
-        items = items_in(sys.stdin.buffer.read(), "stdin", has_rows=has_rows) if file.items is None else file.items
+        data = read_all(sys.stdin.buffer, "stdin") if file.items is None else b""
+        items = items_in(data, "stdin", has_rows=has_rows) if file.items is None else file.items
         blocks = items_encode(items)
     except InvalidArgument as error:
         raise InvalidArgument(f"{at}{error}") from None

@@ -152,6 +152,8 @@ def with_limits(task: TaskSpec, given: Mapping[str, Any]) -> TaskSpec:
 
 # ---- keys
 
+KEY_DEPTH_MAX = 16  #: levels of tuples. Each level escapes the quotes of the next, which doubles their length
+
 
 def key_of(value: object, source: str = "the key") -> str:
     """Return the key for the value of an argument, or for an item. `source` names the value in errors.
@@ -165,7 +167,7 @@ def key_of(value: object, source: str = "the key") -> str:
     return short_key(_text_of(value, source))
 
 
-def _text_of(value: Any, source: str) -> str:
+def _text_of(value: Any, source: str, depth: int = 0) -> str:
     if type(value) is int:  # the check against `numbers.Integral` is slow
         return str(value)
     if isinstance(value, Enum):
@@ -185,7 +187,9 @@ def _text_of(value: Any, source: str) -> str:
     if isinstance(value, PurePath):
         return value.as_posix()
     if isinstance(value, tuple | list):
-        return json.encode([_text_of(part, source) for part in value]).decode()
+        if depth == KEY_DEPTH_MAX:
+            raise InvalidArgument(f"{source}: the key of a limit has more than {depth} levels; pass a flat tuple")
+        return json.encode([_text_of(part, source, depth + 1) for part in value]).decode()
     raise InvalidArgument(
         f"{source}: a value of the type {type(value).__name__} cannot be the key of a limit; pass a string, a "
         "number, a UUID, a date or a tuple of these, such as the id of the object"

@@ -154,11 +154,14 @@ def _apply(tree: dict[str, Any], setting: str) -> None:
 def _value(text: str, setting: str) -> Any:
     import tomllib
 
+    from tiflow.base.counting import TOO_DEEP
     from tiflow.base.toml import BACKSLASH
 
     try:
         return tomllib.loads(f"value = {text}")["value"]
-    except (ValueError, RecursionError):
+    except RecursionError:
+        raise InvalidArgument(f"--set {setting:.80}: {TOO_DEEP}") from None
+    except ValueError:
         if text.startswith(("[", '"')):
             remedy = BACKSLASH if "\\" in text else """protect its quotes from the shell: --set 'items=["a"]'"""
             raise InvalidArgument(f"--set {setting}: the value is not TOML; {remedy}") from None

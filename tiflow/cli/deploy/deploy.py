@@ -166,7 +166,7 @@ def _print_missing_variables(path: str, given: tuple[str, ...]) -> None:
 def _schedule_function(function: str, kwargs: str, *, name: str, **settings: Any) -> ScheduleInfo:
     try:
         arguments = json.decode(decode_text(kwargs.encode(), "--kwargs"), type=dict)
-    except DecodeError as error:
+    except (DecodeError, RecursionError) as error:
         raise InvalidArgument(f"--kwargs: must be a JSON object: {error}") from None
     given = {key: value for key, value in settings.items() if value}
     return connect().schedules.create(name, function, kwargs=arguments, replace=True, **given)

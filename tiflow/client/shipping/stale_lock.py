@@ -12,7 +12,7 @@ from packaging.utils import canonicalize_name
 
 def warn_if_stale(path: str, lock: str, project: str) -> None:
     """Warn if the lock file is out of date. `lock` and `project` are the contents of the two files."""
-    with suppress(ValueError, LookupError, TypeError, AttributeError):  # uv reports invalid files
+    with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):  # uv reports invalid files
         if missing := _not_locked(lock, tomllib.loads(project)["project"]):
             logging.getLogger(__name__).warning(
                 "packages = %s is out of date, so tasks may lack what pyproject.toml requires: %s; run `uv lock`",

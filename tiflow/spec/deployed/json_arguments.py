@@ -24,7 +24,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from tiflow.base.counting import TOO_DEEP, is_too_deep
+from tiflow.base.counting import DEPTH_MAX, TOO_DEEP, is_too_deep
 from tiflow.base.durations import parse_duration_ms
 from tiflow.base.suggestions import suggest
 from tiflow.base.text import elided
@@ -663,12 +663,15 @@ def _as_type(value: Any, wanted: type) -> Any:
     return msgspec.convert(value, wanted)
 
 
-def json_text(value: Any) -> str:
-    """The reverse of `parse_json`."""
+def json_text(value: Any, depth: int = 0) -> str:
+    """The reverse of `parse_json`. Raises InvalidArgument."""
+    if depth > DEPTH_MAX:
+        raise InvalidArgument(f"an argument {TOO_DEEP}")
     if isinstance(value, Decimal):
         return str(value)
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(json_text, value))}]"
+        return f"[{', '.join(json_text(one, depth + 1) for one in value)}]"
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{json.dumps(str(key))}: {json_text(one)}" for key, one in value.items()) + "}"
+        pairs = (f"{json.dumps(str(key))}: {json_text(one, depth + 1)}" for key, one in value.items())
+        return "{" + ", ".join(pairs) + "}"
     return json.dumps(value)
