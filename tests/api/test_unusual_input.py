@@ -1,10 +1,18 @@
 """Unusual text works everywhere, and input that is too deep or too large is refused before it is built."""
 
+import json
+import shlex
+from functools import reduce
+from pathlib import Path
+from typing import Any
 from urllib.parse import urlencode
 
+import pytest
+
 import tiflow
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, eventually
 from tests.support.rest import Http
+from tiflow.errors import InvalidArgument
 
 
 @tiflow.task
@@ -46,3 +54,20 @@ def test_python_refuses_what_is_too_deep_or_too_long(client: tiflow.Client):
         chain.start()
     with pytest.raises(InvalidArgument, match="items: must be at most 10000000"):
         invoice.map(range(10_000_001))
+
+
+def test_a_suggested_command_quotes_what_the_user_has_named(client: tiflow.Client, cluster: Cluster, tmp_path: Path):
+    name = "Ada's $(shop); eu"
+
+    @tiflow.task(limit=tiflow.Limit(name, concurrency=1))
+    def busy():
+        raise tiflow.Snooze("1h", pause=name)
+
+    job = busy.start()
+    eventually(lambda: "paused too" in cluster.cli("job", "get", job.id).stdout)
+    suggested = cluster.cli("job", "get", job.id).stdout.split("(see `")[1].split("`")[0]
+    assert json.loads(cluster.cli(*shlex.split(suggested)[1:], "--json", check=True).stdout)
+
+    assert shlex.split(cluster.cli("job", "run", f"{name}.py").stderr.split("`")[3])[2:] == [f"{name}.py"]
+    (file := tmp_path / f"{name}.toml").write_text('argv = ["true"]\ncron = "@daily"')
+    assert shlex.split(cluster.cli("job", "run", str(file), "--dry-run").stderr.split("`")[1])[2:] == [str(file)]

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from shlex import quote
 from typing import Any, Final, NamedTuple
 
 from cryptography import x509
@@ -102,7 +103,8 @@ class Authority:
             key = load_pem_private_key(self._source[1], None)
         except FileNotFoundError as error:
             raise FailedPrecondition(
-                f"{error.filename} not found; create a certificate authority with `tiflow cert ca {path.parent}`"
+                f"{error.filename} not found; create a certificate authority with "
+                f"`tiflow cert ca {quote(str(path.parent))}`"
             ) from None
         except (OSError, ValueError, TypeError) as error:
             raise FailedPrecondition(f"{path.parent}: the certificate authority cannot be read ({error})") from None
@@ -140,7 +142,8 @@ class Authority:
         OSError."""
         if old.cross_certificates:
             raise FailedPrecondition(
-                f"{old.path}: is still being rotated in; first run `tiflow cert rotate {old.path.parent} --finish`"
+                f"{old.path}: is still being rotated in; first run "
+                f"`tiflow cert rotate {quote(str(old.path.parent))} --finish`"
             )
         if old.certificate.subject == self.certificate.subject:
             raise FailedPrecondition(f"{self.path}: has the same subject as {old.path}; use another common name")

@@ -6,6 +6,7 @@ import stat
 import sys
 from contextlib import suppress
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING
 
 from tiflow.base.files import atomic_writer
@@ -38,8 +39,8 @@ def check_trusted(path: str | Path, key: str) -> None:
     for part in (*reversed(absolute.parents), absolute):
         if os.path.exists(part.parent) and _is_open_to_all(part.parent):
             raise FailedPrecondition(
-                f"{key} = {path}: all users can replace files in {part.parent}; run `chmod o-w {part.parent}`, or "
-                "use another directory"
+                f"{key} = {path}: all users can replace files in {part.parent}; run "
+                f"`chmod o-w {quote(str(part.parent))}`, or use another directory"
             )
         try:
             status = part.lstat()
@@ -53,7 +54,8 @@ def check_trusted(path: str | Path, key: str) -> None:
             )
         if stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWOTH:
             raise FailedPrecondition(
-                f"{key} = {path}: all users can write {part}; if you trust its content, run `chmod o-w {part}`"
+                f"{key} = {path}: all users can write {part}; if you trust its content, run "
+                f"`chmod o-w {quote(str(part))}`"
             )
         if stat.S_ISLNK(status.st_mode) and os.path.exists(part):  # a loop of links does not exist
             check_trusted(part.parent / part.readlink(), key)

@@ -139,7 +139,7 @@ def _executors(overview: ClusterOverview) -> Iterator[Alert]:
     unhealthy = overview.unhealthy_executors
     if overview.stale or overview.executors["alive"] > unhealthy:
         return
-    join = f"tiflow executor --join {','.join(one.address for one in overview.masters)}"
+    join = f"tiflow executor --join {quote(','.join(one.address for one in overview.masters))}"
     if not all(is_local_address(one.address) for one in overview.masters):
         join += " --addr 0.0.0.0:10241 --advertise-addr ITS_IP:10241"
     if overview.open_join is not None and not overview.open_join.closed:

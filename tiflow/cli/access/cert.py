@@ -1,6 +1,7 @@
 """`tiflow cert`: a certificate authority in a directory, for one cluster."""
 
 from pathlib import Path
+from shlex import quote
 
 import click
 
@@ -163,7 +164,7 @@ def rotate(
         fingerprint = rotation.begin_authority(directory, old)
         message = (
             "masters and executors use the new CA. Now give each client a new token, and replace any ca.pem or "
-            f"certificate that it uses. Then run `tiflow cert rotate {directory} --finish`"
+            f"certificate that it uses. Then run `tiflow cert rotate {quote(str(directory))} --finish`"
         )
     print_outcome({"authority": fingerprint}, message)
 

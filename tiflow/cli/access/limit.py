@@ -1,6 +1,7 @@
 """`tiflow limit`."""
 
 from collections.abc import Iterable
+from shlex import quote
 from typing import TYPE_CHECKING
 
 import click
@@ -103,7 +104,7 @@ def set_(
         if key is not None or has_paused_keys:
             _print_keys(info)
         if paused is False and key is None and has_paused_keys:
-            note(f"some keys are still paused; resume each with `tiflow limit set {name} --key KEY --resume`")
+            note(f"some keys are still paused; resume each: tiflow limit set {quote(name)} --key KEY --resume")
     if not (info.declared_concurrency or info.declared_rate or info.running or info.waiting):
         note(f"no code declares the limit {info.name}; if you meant another one, see `tiflow limit list`")
 

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING
 
 from tiflow.cli.common.output import echo
@@ -105,7 +106,7 @@ class Rotation:
         """Yield the known clients that would no longer trust the masters once the old CA is retired."""
         tls = self._masters.tls
         if tls is not None and new.fingerprint not in tls.trusted():
-            yield f"this command does not trust the new CA (use a new token, or --ca-path {new.path})"
+            yield f"this command does not trust the new CA (use a new token, or --ca-path {quote(str(new.path))})"
         for token in self._masters.call(ListTokens()):
             is_old = token.state == "valid" and token.authority not in ("", new.fingerprint)
             if is_old and not self._is_ignored(token.name):

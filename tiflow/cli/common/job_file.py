@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
+from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -82,7 +83,7 @@ def load_for_now(file: str, id: str, project: str, sets: Iterable[str]) -> "tupl
     zone = timing.get("timezone") or "UTC"
     now = model.ScheduledTime(cron.iso_local(int(time.time() * 1_000), zone), zone)
     spec, project = parse(tree, file, id, project)
-    note(f"running {file} once, for {now.local}; `tiflow deploy {file}` creates its schedule")
+    note(f"running {file} once, for {now.local}; `tiflow deploy {quote(file)}` creates its schedule")
     # a client cannot give the job itself a scheduled time
     return follow_ups.changed(spec, lambda job: replace(job, task=placeholders.with_time(job.task, now))), project
 

@@ -1,6 +1,7 @@
 """What the installer prints at the end: where the dashboard is, and what the operator must still do."""
 
 import os
+from shlex import quote
 
 from tiflow import __version__
 from tiflow.base.addresses import address_host, address_port, format_address, is_loopback
@@ -39,7 +40,7 @@ def summarize(plan: Plan, request: Request, host: Host) -> list[Section]:
     sections = [(running, [trust] if request.role == EXECUTOR_ONLY else []), *_dashboard(config)]
     sections += [_laptop(plan, host), _copies(plan, config, host), _firewall(plan)]
     if request.role == JOIN and request.join_file.exists():
-        sections.append(("Clean up", [f"rm {request.join_file}    # it contains the cluster's keys"]))
+        sections.append(("Clean up", [f"rm {quote(str(request.join_file))}    # it contains the cluster's keys"]))
     return sections
 
 
@@ -59,9 +60,10 @@ def _dashboard(config: MasterConfig) -> list[Section]:
 
 
 def _laptop(plan: Plan, host: Host) -> Section:
+    masters = quote(",".join(plan.masters))
     lines = [
         f"here:   {_sudo(host)}tiflow token create YOUR-NAME --role admin",
-        f"there:  tiflow config set-context prod --master-addrs {','.join(plan.masters)} --token-stdin --use",
+        f"there:  tiflow config set-context prod --master-addrs {masters} --token-stdin --use",
     ]
     return "Connect a laptop", lines
 

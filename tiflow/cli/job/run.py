@@ -4,6 +4,7 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
+from shlex import quote
 from typing import Any
 
 import click
@@ -157,8 +158,8 @@ def _is_file(word: str) -> bool:
     """Whether the word names a job file, not a deployed function. The file may be a pipe, such as /dev/stdin."""
     if word.endswith(".py"):
         raise InvalidArgument(
-            f"{word}: is not a job file; run `tiflow job run -- python {word}`, or deploy its workflows with "
-            f"`tiflow deploy {word}`"
+            f"{word}: is not a job file; run `tiflow job run -- python {quote(word)}`, or deploy its workflows with "
+            f"`tiflow deploy {quote(word)}`"
         )
     return word.endswith(".toml") or (not word.isidentifier() and os.path.exists(word))
 

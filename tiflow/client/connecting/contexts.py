@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 import msgspec
@@ -69,7 +70,8 @@ def read_config() -> Config:
     if config.contexts and sys.platform != "win32":
         mode = path.stat().st_mode & 0o777
         if mode & 0o066:
-            _warn_once(f"warning: other users have access to {path} (mode {mode:o}); run `chmod 600 {path}`")
+            remedy = f"run `chmod 600 {quote(str(path))}`"
+            _warn_once(f"warning: other users have access to {path} (mode {mode:o}); {remedy}")
     return config
 
 

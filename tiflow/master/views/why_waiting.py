@@ -7,6 +7,7 @@ planner, so an explanation never disagrees with what the planner does.
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
+from shlex import quote
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -241,7 +242,7 @@ def _held_by_backoff(state: State, call: Call, clock: Clock) -> _Held:
     if newest.code is Code.SNOOZED:
         text = f"snoozed for another {left}: {newest.message}"
         for name in _paused_limits(state, call, clock):
-            text += f"; limit {name} is paused too (see `tiflow limit list {name}`)"
+            text += f"; limit {name} is paused too (see `tiflow limit list {quote(name)}`)"
         return _Held("snooze", text, f"the end of a snooze (in {left})")
     return _Held("backoff", f"attempt {newest.number} failed; the next retry is due in {left}", "the next retry")
 
@@ -445,7 +446,7 @@ def _held_by_limit(state: State, obstacle: Obstacle, clock: Clock) -> _Held:
         if limit.declared.key and not state.limits[limit.id].is_paused:
             text += f" for this {limit.declared.key}"
         if obstacle.until_ms:
-            text += f", because a call has snoozed; it resumes in {left} (see `tiflow limit list {name}`)"
+            text += f", because a call has snoozed; it resumes in {left} (see `tiflow limit list {quote(name)}`)"
         return _Held("limit", text, f"limit {name} (paused)", name)
     if obstacle.reason is Reason.TOO_COSTLY:
         text = (

@@ -1,5 +1,7 @@
 """Finds rows, and the template and the options that apply to a call. Nothing here writes."""
 
+from shlex import quote
+
 from msgspec.structs import replace
 
 from tiflow.errors import NotFound
@@ -32,7 +34,7 @@ def find_project(state: State, name: str) -> Project:
         return project
     if name == DEFAULT_PROJECT:
         return _DEFAULT_PROJECT
-    raise NotFound(f"project {name[:140]} not found; `tiflow project set {name[:140]}` creates it")
+    raise NotFound(f"project {name[:140]} not found; `tiflow project set {quote(name[:140])}` creates it")
 
 
 def project_uid(state: State, name: str) -> int:

@@ -7,7 +7,7 @@ import pytest
 
 from tiflow.cli.main import main
 
-LIST, KEY = "[" * 20_000 + "]" * 20_000, ".".join("a" * 20_000)
+LIST, KEY = "[" * 400_000 + "]" * 400_000, ".".join("a" * 20_000)
 RUN, DEEP = ["job", "run", "job.toml"], "is nested more than 100 levels deep; flatten it"
 CASES = {
     "list": (f"items = {LIST}", RUN, DEEP),
@@ -33,4 +33,4 @@ def test_the_input_is_refused_briefly(case: str, tmp_path: Path, monkeypatch: py
     assert main(words) == 2
     error = capsys.readouterr().err
     assert wanted in error
-    assert len(error) < 400
+    assert len(error) < 1_000

@@ -4,7 +4,7 @@ import { pathOf, send, useData } from "../api.js";
 import { LIVE, Rules, Spans, change, isGenerated, measured, stateOf } from "../app/parts.js";
 import { Action, confirm, inform } from "../confirm.js";
 import { Housekeeping, Select, isHousekeeping, paged, unseen } from "../controls.js";
-import { absolute, capital, number, plural, withOptions } from "../format.js";
+import { absolute, capital, number, plural, quoted, withOptions } from "../format.js";
 import { here, href, route, withQuery } from "../route.js";
 import { Heading, Icon, Name, Project, Section, State, Table, Time, loaded, toast, useStyle } from "../ui.js";
 
@@ -225,7 +225,7 @@ export default function App({ name }) {
   const { last, version, deploy, against } = route.value.query;
   const options = { last, version, deploy, against };
   const answer = useData(withQuery(pathOf("apps", name), options), { ...LIVE, keeps: true });
-  const command = withOptions(`tiflow app get ${name}`, options);
+  const command = withOptions(`tiflow app get ${quoted(name)}`, options);
   const state = answer.data?.paused ? stateOf(answer.data) : undefined;
   return html`<${Heading} parent="apps" title=${name} state=${state} command=${command}>
       ${answer.data && html`<${PauseOrResume} app=${answer.data} />`}

@@ -2,7 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { get, overview, useData } from "../api.js";
 import { Chips, Field, Select, paged } from "../controls.js";
-import { bytes, capital, number, plural, sum } from "../format.js";
+import { bytes, capital, number, plural, quoted, sum } from "../format.js";
 import { href, withQuery } from "../route.js";
 import { Bar, Empty, Heading, Name, Note, State, Table, loaded, toneOf, useStyle } from "../ui.js";
 
@@ -211,7 +211,7 @@ function List({ all, query, masters }) {
 
 function NoExecutors({ masters }) {
   const addresses = masters.map((one) => one.address).join();
-  return html`<${Empty} title="No executor can run tasks" command="tiflow executor --join ${addresses}">
+  return html`<${Empty} title="No executor can run tasks" command="tiflow executor --join ${quoted(addresses)}">
     Start one on each machine that should do work.
   <//>`;
 }

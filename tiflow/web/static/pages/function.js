@@ -5,7 +5,7 @@ import { LIVE, Rules, Spans, isGenerated, measured } from "../app/parts.js";
 import { start } from "../app/start.js";
 import { TimeChart } from "../chart.js";
 import { Action, confirm } from "../confirm.js";
-import { capital, duration, number, percent, plural, withOptions } from "../format.js";
+import { capital, duration, number, percent, plural, quoted, withOptions } from "../format.js";
 import { RETRY, changeJobs } from "../job/actions.js";
 import { href, route, withQuery } from "../route.js";
 import { Empty, Heading, Note, Section, Stat, State, Table, Time, loaded, useStyle } from "../ui.js";
@@ -151,7 +151,7 @@ export default function FunctionPage({ name, query }) {
   const details = answer.data;
   // the required argument of a generated function is a message or an event, which cannot be typed into a form
   const canStart = details && !(isGenerated(details) && details.parameters.some((one) => one.is_required));
-  const command = withOptions(`tiflow app get ${name}`, { last: query.last });
+  const command = withOptions(`tiflow app get ${quoted(name)}`, { last: query.last });
   return html`<${Heading} parent="apps" title=${name} command=${command}>
       ${canStart && html`<${Action} needs="caller" text="Start" onClick=${() => start(details)} />`}
     <//>
