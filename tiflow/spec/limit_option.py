@@ -22,7 +22,6 @@ from tiflow.base.text import show
 from tiflow.errors import InvalidArgument
 from tiflow.spec.limits import WINDOW_MS_MAX, LimitSpec, LimitUse, Rate, check_limit, short_key
 from tiflow.spec.model import Python, TaskSpec
-from tiflow.spec.placeholders import column_key
 from tiflow.spec.rules import check_fields
 
 _FIELDS = {"name": str, "concurrency": int, "rate": str, "key": str, "ordered": bool, "cost": str}
@@ -289,7 +288,9 @@ def _field_of(pattern: str) -> str | None:
 def _item_key(item: Any, index: int, field: str | None) -> str:
     if field is None:
         return key_of(item, f"items[{index}]")
-    if isinstance(item, dict) and field not in item and column_key(field) in item:
+    if isinstance(item, dict) and field not in item:
+        from tiflow.spec.placeholders import column_key  # programs that only send calls never need it
+
         field = column_key(field)
     if not isinstance(item, dict) or field not in item:
         raise InvalidArgument(f"items[{index}]: has no field {field}, which a limit needs; add it")
