@@ -202,19 +202,30 @@ class JobReader:
         return self.value_of(finish(self.all_records()))
 
     def all_records(self) -> Waiting[list[Result]]:
-        found = []
+        """Return the records that `value_of` needs. A stopped map may have millions of tasks that never ran."""
+        found, missing = [], set()
         try:
             with closing(self.records(ordered=True)) as records:
                 for record in records:
                     if isinstance(record, Pending):
                         yield record
-                    else:
-                        found.append(record)
+                        continue
+                    found.append(record)
+                    if not record.ok:
+                        missing.add(record.state)
+                    if missing and self._job.ended and self._has_cause(record.index, missing):
+                        break
         except Unavailable as error:
             if time.monotonic() < self._wait.deadline_s:
                 raise
             raise TimeoutError(f"the result of job {self._id} could not be read in time: {error}") from None
         return found
+
+    def _has_cause(self, index: int, missing: set[str]) -> bool:
+        """Whether the tasks up to `index` decide the error, given the states of the ones without a value."""
+        if self._job.failed_input:
+            return index >= self._job.failed_input_task
+        return "failed" in missing or not self._job.failed
 
     def value_of(self, records: list[Result]) -> Any:
         """Return the job's value, or raise its error. A generator could not raise a task's StopIteration."""
