@@ -34,7 +34,7 @@ from tiflow.rpc.api.cluster import (
     RaftTransfer,
 )
 from tiflow.rpc.api.executors import DrainExecutor, ListExecutors, UndrainExecutor
-from tiflow.rpc.api.jobs import GetResults, ListJobs, WaitJobs
+from tiflow.rpc.api.jobs import FindJobs, GetResults, ListJobs, WaitJobs
 from tiflow.rpc.api.limits import ListLimits
 from tiflow.rpc.api.methods import METHODS
 from tiflow.rpc.api.overview import AcknowledgeAll, AcknowledgeExecutor, GetOverview
@@ -173,6 +173,7 @@ def _indirect_attacks(scene: Scene) -> Iterator[Attack]:
         yield Attack("", own_request(kind, scene), HIDDEN)
     yield Attack("project", GetOverview("red"))
     yield Attack("project", GetStatus("red"))
+    yield Attack("ids", FindJobs((scene.id,)), HIDDEN)
     yield Attack("uids", WaitJobs((scene.uid,)), HIDDEN)
     yield Attack("uids", GetResults((scene.uid,)), "^reply {}$")
     yield Attack("job", WatchEvents(tail=100, job=scene.id), HIDDEN)

@@ -110,6 +110,11 @@ class MirrorReader:
         rows = self._select(ARCHIVED_JOB, conditions, NEWEST_FIRST, 1)
         return ArchivedJob(*rows[0]) if rows else None
 
+    def named(self, ids: Iterable[str]) -> list[JobRow]:
+        """Return the ended jobs with these ids, the oldest first."""
+        conditions = [*self._is_shown, ("info IS NOT NULL", ()), _is_one_of("id", list(ids))]
+        return list(map(job_row, self._select(names(JOB_COLUMNS), conditions, "ORDER BY uid")))
+
     def ids(self, after: str, limit: int) -> list[str]:
         """Return the next ids of all jobs, in ascending order."""
         return [id for (id,) in self._select("id", [("id > ?", [after])], "ORDER BY id LIMIT ?", limit)]

@@ -68,6 +68,7 @@ from tiflow.rpc.api.jobs import (
     CheckJob,
     CloneJob,
     DeleteJob,
+    FindJobs,
     GetGrid,
     GetJob,
     GetJobStory,
@@ -216,6 +217,7 @@ def read(ask: Ask) -> None:
     ask(ListExecutorTasks(ask(ListExecutors())[0].name))
     assert ask(ReadExecutor(ask(ListExecutors())[0].uid, "OwnLog"))
     assert ask(WatchJob("large"))[-1].rows
+    assert ask(FindJobs(tuple(f"waiting-{COPIES - 1 - back}" for back in range(ENDED_JOBS_MAX))))[-1].uid
     ask(GetResults(tuple(range(ENDED_JOBS_MAX))))
     assert ask(WaitJobs(tuple(range(WAITED_JOBS_MAX))))
 

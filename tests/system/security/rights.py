@@ -32,7 +32,7 @@ ALLOWED = {
     "|JobEvents|Get(Grid|Attempts|Errors|Timeline|JobStory|Schedule|ResultStore|Overview|Caller)|ReadExecutor|.*Status"
     "|ReadKeptLog|GetScheduleGrid|GetApp|GetCatalog|ListMessages|GetSignalTypes|GetStepValue|GetFunction|ListApps"
     "|Jobs/(Get|List|Watch).*|Cluster/.*|ServerReflection/.*"
-    "|ListLimits|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
+    "|ListLimits|FindJobs|WaitJobs|GetResults|WatchValues|ReadResult|GetTicket|WatchEvents|Inspect(Master|Executors)",
     "caller": "StartCall|StartJobs|(Cancel|Retry|RunNow)Job|ChangeJobs|RerunLost|SendSignal|WatchReply|GetArguments"
     "|GetLongPreview|Jobs/(Start|Cancel)Job",
     "submitter": ".*(Job|Schedule|Backfill)"

@@ -63,6 +63,7 @@ def requests_about(id: str, uid: int, executor: Any) -> Iterator[tuple[str, tupl
     for name in ["ListJobs", "ListApps", "ListExecutors", "ListLimits", "GetOverview", "GetStatus"]:
         yield name, ()
     yield from [("GetJob", (id, True)), ("WatchJob", (id, uid)), ("ListSteps", (id, uid, 1, 100, True))]
+    yield "FindJobs", ((id,),)
     yield from [("WaitJobs", ((uid,),)), ("GetResults", ((uid,),)), ("WatchValues", (id, "go"))]
     yield from [("GetApp", ("shop",)), ("GetCatalog", ("shop",)), ("ListMessages", ("shop",))]
     yield from [("GetFunction", ("shop", name)) for name in ("flow", "repeat")]

@@ -3,18 +3,19 @@
 import io
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stdout, suppress
 from functools import partial
 from typing import Any
 
 import click
 
+from tiflow.base.parts import in_lists
 from tiflow.cli.common.command import command
 from tiflow.cli.common.connection import connect, outlast_outages
 from tiflow.cli.common.names import JOB
 from tiflow.cli.common.options import given, timeout_option
-from tiflow.cli.common.output import echo, note, plural
+from tiflow.cli.common.output import echo, note, plural, shows_data
 from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import TASK
 from tiflow.cli.job.bulk import change_all, is_bulk, print_errors, print_result
@@ -23,6 +24,7 @@ from tiflow.cli.job.text import input_verdict, verdict
 from tiflow.client.jobs.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
 from tiflow.rpc.api.bulk import ChangeJobs
+from tiflow.rpc.api.jobs import ENDED_JOBS_MAX, FindJobs
 from tiflow.views.bulk import STATES_BY_ACTION, selected_states
 from tiflow.views.records import JobInfo
 
@@ -357,8 +359,17 @@ def wait(ids: tuple[str, ...], timeout_s: float | None) -> int:
     found = read_ids(ids)
     if not found:  # a script must not mistake this for success
         raise InvalidArgument("no ids on stdin; specify at least one job to wait for")
-    jobs = [connect().job(id) for id in found]  # report a wrong id now, and not after the jobs before it
-    return _wait(jobs, len(found) > 1 or ids == ("-",), timeout_s)
+    client = connect()
+    infos: dict[str, JobInfo] = {}
+    with suppress(FailedPrecondition):  # the masters are older
+        for part in in_lists(found, ENDED_JOBS_MAX) if len(found) > 1 else ():
+            reply = client.services.masters.call(FindJobs(tuple(part)))
+            infos |= {id: info for id, info in zip(part, reply, strict=True) if info.uid}
+    # report a wrong id now, and not after the jobs before it
+    jobs = [client.job(infos[id].id, uid=infos[id].uid) if id in infos else client.job(id) for id in found]
+    # as data, a job that has not succeeded has details that lists lack, such as its traceback
+    final = {one.id: one for one in infos.values() if one.state == "succeeded" or (one.ended and not shows_data())}
+    return _wait(jobs, len(found) > 1 or ids == ("-",), timeout_s, final)
 
 
 class _TimedOut(TiflowError):
@@ -367,7 +378,7 @@ class _TimedOut(TiflowError):
     exit_code = OutcomeUnknown.exit_code
 
 
-def _wait(jobs: Sequence[Job[Any]], as_list: bool, timeout_s: float | None) -> int:
+def _wait(jobs: Sequence[Job[Any]], as_list: bool, timeout_s: float | None, final: Mapping[str, JobInfo] = {}) -> int:
     outlast_outages(timeout_s)
     by_id, began_s, states = {job.id: job for job in jobs}, time.monotonic(), set()
 
@@ -378,7 +389,7 @@ def _wait(jobs: Sequence[Job[Any]], as_list: bool, timeout_s: float | None) -> i
         left_s = timeout_s and max(0.0, began_s + timeout_s - time.monotonic())
         progress = not given().quiet and sys.stderr.isatty()
         try:
-            info = job.wait(left_s, progress=progress)
+            info = final.get(id) or job.wait(left_s, progress=progress)
         except TimeoutError:
             info = job.info()
             if not info.ended:

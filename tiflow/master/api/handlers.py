@@ -123,6 +123,7 @@ class Services:
             jobs.JobEvents: self.jobs.job_events,
             jobs.GetJobStory: self.jobs.get_job_story,
             jobs.WatchJob: self.jobs.watch_job,
+            jobs.FindJobs: self.jobs.find_jobs,
             jobs.WaitJobs: self.jobs.wait_jobs,
             jobs.GetResults: self.jobs.get_results,
             jobs.CancelJob: self.jobs.cancel_job,

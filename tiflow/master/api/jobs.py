@@ -46,6 +46,7 @@ from tiflow.rpc.api.jobs import (
     CheckJob,
     CloneJob,
     DeleteJob,
+    FindJobs,
     GetGrid,
     GetJob,
     GetJobStory,
@@ -228,6 +229,16 @@ class JobService:
         if info.type != NOTIFICATION:
             return shown
         return replace(shown, is_notification=True, attempts=job.attempt)
+
+    async def find_jobs(self, request: FindJobs, caller: Caller) -> list[JobInfo]:
+        state, archive = await self._context.read(), self._context.archive
+        keys = [names.resolve(id, caller.current_project) for id in request.ids]
+        allowed = {key for key in keys if caller.principal.sees(names.project_in(key))}
+        jobs = [state.calls[state.index.jobs[key]] for key in allowed if key in state.index.jobs]
+        found = {job.request.id: views.listed_info(state, job, job_info(state, job)) for job in jobs}
+        if (others := allowed - found.keys()) and archive is not None and archive.has_jobs:
+            found |= {row.id: views.archived_info(row) for row in await archive.read(lambda file: file.named(others))}
+        return [shown_job(found.get(key) or JobInfo(), caller.principal) for key in keys]
 
     async def list_jobs(self, request: ListJobs, caller: Caller) -> JobPage:
         check_may_search(request.filter, caller.principal)

@@ -12,7 +12,7 @@ from tiflow.views.job_filter import JobFilter
 from tiflow.views.records import EventPage, JobInfo, JobPage, JobStory, JobUpdate
 
 WAITED_JOBS_MAX = 2_000
-ENDED_JOBS_MAX = 200  #: in a reply to `WaitJobs`
+ENDED_JOBS_MAX = 200  #: in a reply to `WaitJobs` or `FindJobs`
 NO_ROWS = 1 << 53  #: the `from_row` of a watch that needs no rows
 UNKNOWN_JOB = 1 << 53  #: in `WaitJobs`, a placeholder for the jobs that the waiting task cannot name
 
@@ -46,6 +46,14 @@ class GetJob(Request[JobInfo], frozen=True):
     with_spec: bool = False
     waiter: CallingTask | None = None
     uid: Count = 0  #: only the job with this uid; 0: the current job with this id
+
+
+class FindJobs(Request[tuple[JobInfo, ...]], frozen=True):
+    """Return a job for each id, as in `ListJobs`. Use `GetJob` for each job with the uid 0, which was not found."""
+
+    right = Right(VIEWER, is_filtered=True)
+    reads = True
+    ids: Annotated[tuple[Text, ...], Meta(max_length=ENDED_JOBS_MAX)] = ()
 
 
 class ListJobs(Request[JobPage], frozen=True):
