@@ -80,10 +80,10 @@ def store_readers(executors: tuple[ExecutorInfo, ...], first: str = "") -> list[
 
 
 def at_attempt(task: TaskInfo, events: Sequence[AttemptEvent], attempt: int) -> TaskInfo:
-    """Return a task as it was after an earlier attempt, if its history still says where that attempt ran."""
+    """Return a task as it was after an earlier attempt had ended, if its history still says where that ran."""
     for event in reversed(events):
         if event.attempt == attempt and event.executor:
-            return replace(task, state="failed", attempt=attempt, executor=event.executor)  # that attempt has ended
+            return replace(task, state="failed", attempt=attempt, executor=event.executor, is_silent=False)
     return task
 
 
@@ -92,6 +92,11 @@ def log_holder(task: TaskInfo | None, attempt: int) -> str:
     if task is None or task.state in ("waiting", "placed") or attempt not in (0, task.attempt):
         return ""
     return task.executor
+
+
+def is_silent(task: TaskInfo | None, attempt: int) -> bool:
+    """Whether an attempt (0: the latest one) is known to have no output, so that nobody need be asked for it."""
+    return task is not None and task.is_silent and attempt in (0, task.attempt)
 
 
 def latest_attempt(task: TaskInfo | None) -> int:

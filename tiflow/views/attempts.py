@@ -33,6 +33,9 @@ class Attempt(Struct, frozen=True, gc=False):
     gpus: str = ""  #: GPUs that an ended attempt used, as in CUDA_VISIBLE_DEVICES; "" if it used no GPUs
     #: if the attempt ran in the process of its workflow, the attempt of task 0 that has its output; otherwise 0
     workflow_attempt: int = 0
+    silent_tasks: tuple[int, ...] = ()  #: of the tasks that you asked for by index, the ones that have no output
+
+    __added_fields__ = ("silent_tasks",)  # see `digests._record_values`
 
 
 class TaskAttempts(Struct, frozen=True):

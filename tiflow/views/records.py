@@ -490,6 +490,9 @@ class TaskInfo(Struct, frozen=True):
     #: resource usage of the running attempt; None in its first seconds, and after it has ended
     usage: Usage | None = None
     result: str = ""  #: the result of a call that has succeeded, as a short text with secrets masked
+    is_silent: bool = False  #: whether that attempt has ended, and `Job.logs` has no output for it; False if unknown
+
+    __added_fields__ = ("is_silent",)  # see `digests._record_values`
 
 
 class JobEvent(Struct, frozen=True):

@@ -19,6 +19,7 @@ from tiflow.cli.job.task_list import PAGE, each_task
 from tiflow.client.jobs.job import Job, watch
 from tiflow.client.jobs.logs import LogChunk
 from tiflow.errors import InvalidArgument, NotFound, Unavailable
+from tiflow.rpc.executor_calls import is_silent
 from tiflow.views.attempts import JobHistory
 from tiflow.views.records import JobInfo, TaskInfo
 
@@ -54,10 +55,10 @@ class LogPrinter:
     def print_tasks(self, tasks: Iterable[TaskInfo], attempt: int, previous: bool) -> int:
         """Print one task after the other. Return the exit code."""
         for one in tasks:
-            if _newest_attempt(one) and (not previous or one.attempt > 1):
-                task = one.index
-                for part in self._parts(task, one.attempt - 1 if previous else attempt, follow=False):
-                    self._print(task, part)
+            number = one.attempt - 1 if previous else attempt
+            if _newest_attempt(one) and (not previous or one.attempt > 1) and not is_silent(one, number):
+                for part in self._parts(one.index, number, follow=False):
+                    self._print(one.index, part)
         return self._exit_code()
 
     def print_attempts(self, info: JobInfo, follow: bool) -> int:
@@ -111,7 +112,7 @@ class LogPrinter:
                         task, last = one.index, _newest_attempt(one)
                         seen = newest.get(task, 0)
                         first = seen + 1 if prints_earlier else max(seen + 1, last)
-                        left += [(task, number) for number in range(first, last + 1)]
+                        left += [(task, number) for number in range(first, last + 1) if not is_silent(one, number)]
                         newest[task] = max(last, seen)
                 revision, poll_at_s = info.revision, time.monotonic() + pause_s
                 pause_s = min(POLL_S, 1.5 * pause_s)

@@ -577,7 +577,7 @@ class Job(HasFuture[R_co]):
         each stream of a failed attempt. A line that begins with ``[tiflow:`` says if older output is missing.
 
         A workflow function starts a new attempt after each wait. `StepInfo.attempt` tells you which attempt ran a
-        step's call.
+        step's call. To read many tasks, list them with `tasks`, and skip each one that `is_silent`.
 
         Example::
 

@@ -18,6 +18,7 @@ from tiflow.rpc.api.read_relay import ReadKeptLog
 from tiflow.rpc.executor_calls import (
     alive_first,
     at_attempt,
+    is_silent,
     latest_attempt,
     log_holder,
     may_have_log,
@@ -55,6 +56,8 @@ def read_logs(
     rests: dict[str, pb.LogsRequest] = {}  #: uid of an executor → request for what was not yielded yet
     while True:
         task = _task(masters, id, request, wait)
+        if is_silent(task, request.attempt):
+            return
         unanswered: Unavailable | None = None
         preferred = task.executor if task is not None else ""
         executors, project = masters.call(ListExecutors(), wait=wait), ""

@@ -12,8 +12,6 @@ from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
-from msgspec import msgpack
-
 from tiflow.base.parts import in_lists
 from tiflow.base.text import elided
 from tiflow.daemon.tasks import Scope
@@ -74,13 +72,13 @@ class AttemptStore:
         if self._writing is None or self._writing.done():
             self._writing = self._tasks.spawn(self._write_soon())
 
-    async def read(self, request: pb.AttemptsRequest) -> bytes:
-        """Return the recorded attempts that a request selects, as `Attempt`s in msgpack. Raises Unavailable."""
+    async def read(self, request: pb.AttemptsRequest) -> list[Attempt]:
+        """Return the recorded attempts that a request selects. Raises Unavailable."""
         job = request.job_uid, crc32(request.cluster_id.encode())
         select = _of_tasks if request.tasks else _of_period
         await self.flush()
         return await self._database.run(
-            lambda db: msgpack.encode([Attempt(request.executor, *row) for row in select(db, job, request)])
+            lambda db: [Attempt(request.executor, *row) for row in select(db, job, request)]
         )
 
     async def forget(self, cluster_id: str, job_uids: Sequence[int]) -> None:

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import islice
 from typing import Any, TypeAlias
 
@@ -61,7 +62,12 @@ class Server(ExecutorServicer):  # type: ignore[misc]
         self._store_reader = ThreadPoolExecutor(2, thread_name_prefix="tiflow-store")
 
     async def Attempts(self, request: pb.AttemptsRequest, context: _Context) -> pb.Chunk:
-        return pb.Chunk(data=await self._attempts.read(request))
+        attempts = await self._attempts.read(request)
+        if wanted := {index for one in request.tasks for index in range(one.start, one.stop)}:
+            with suppress(Unavailable):  # the measurements do not need the index
+                has_store = bool(self._stored_logs.url)
+                attempts = await self._index.with_silent_tasks(request.job_uid, attempts, wanted, has_store=has_store)
+        return pb.Chunk(data=msgpack.encode(attempts))
 
     async def Stack(self, request: pb.StackRequest, context: _Context) -> pb.Chunk:
         run, _, process = self._running(request)

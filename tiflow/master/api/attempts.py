@@ -82,8 +82,7 @@ class AttemptService:
         names = {task.executor for task in ended}
         names = names - {""} | self._candidates(job) if "" in names else names
         measured, missing = await self._ask(job, names, await offload(lambda: _request(ended)))
-        are_submitted = job.kind is Kind.SUBMISSIONS
-        return await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
+        return await _with_measurements(state, job, page, measured, missing)
 
     async def _page(self, state: State, job: Call, request: ListTasks, caller: Caller) -> list[TaskInfo]:
         values = TaskValues(state, job)
@@ -111,8 +110,7 @@ class AttemptService:
         if views.has_run(page[0]) and not any(one.attempt == 1 for one in known):
             names |= self._candidates(job)
         measured, missing = await self._ask(job, names, _request(page))
-        are_submitted = job.kind is Kind.SUBMISSIONS
-        (task,) = await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
+        (task,) = await _with_measurements(state, job, page, measured, missing)
         attempts = await offload(lambda: views.of_task(known, measured))
         return TaskAttempts(task, tuple(attempts[-LIST_MAX:]), missing)
 
@@ -177,7 +175,8 @@ class AttemptService:
     def _candidates(self, job: Call) -> set[str]:
         """Return the names of all executors that may have run tasks of a job."""
         executors = self._context.state.executors.values()
-        return {one.name for one in executors if one.is_alive or one.ended_at_ms >= job.submitted_at_ms}
+        trusted = (one for one in executors if not one.binding or job.request.project in one.binding)
+        return {one.name for one in trusted if one.is_alive or one.ended_at_ms >= job.submitted_at_ms}
 
     async def _ask(
         self, job: Call, names: set[str], query: pb.AttemptsRequest
@@ -218,6 +217,15 @@ class AttemptService:
 
         await asyncio.gather(*(ask() for _ in left[:CALLS_MAX]))
         return await offload(decode), missing
+
+
+async def _with_measurements(
+    state: State, job: Call, page: Sequence[TaskInfo], measured: Sequence[Attempt], missing: dict[str, str]
+) -> list[TaskInfo]:
+    are_submitted = job.kind is Kind.SUBMISSIONS
+    page = await offload(lambda: views.with_measurements(page, measured, missing, are_submitted=are_submitted))
+    # the job may have the end of a log that its executor has removed
+    return [replace(one, is_silent=False) if (job.uid, one.index, one.attempt) in state.logs else one for one in page]
 
 
 def _running_task(state: State, job: Call, index: int | None) -> tuple[Call, int]:

@@ -42,6 +42,7 @@ def with_measurements(
     for such a call the executor also knows better whether it has succeeded or was canceled."""
     tasks = {task.index: task for task in page}
     for one in sorted(measured, key=lambda one: -one.attempt):
+        silent = set(one.silent_tasks)
         for index in range(one.index, one.index + one.tasks):
             task = tasks.get(index)
             if task is None:
@@ -58,6 +59,7 @@ def with_measurements(
                     memory_bytes=one.memory_bytes or task.memory_bytes,
                     duration_ms=one.duration_ms,
                     exit_code=one.exit_code,
+                    is_silent=index in silent,
                 )
     completed = []
     for task in tasks.values():

@@ -70,6 +70,9 @@ async def _chunks(call: RouteRequest, request: pb.LogsRequest) -> AsyncGenerator
         task = TaskInfo(request.index, "succeeded")  # a step of an earlier round is not listed
         if listed and listed[0].index == request.index:
             task = listed[0]
+        if task.is_silent and request.attempt in (0, task.attempt):
+            reason = why_no_output(task, request.attempt, gone=())
+            raise _NoOutput(f"task {task.index} of job {id} has no output: {reason.text}")
         if 0 < request.attempt < task.attempt:
             events = (await call.ask(GetJobStory(id, request.index))).events
             task = at_attempt(task, events, request.attempt)

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from msgspec import msgpack
 
 from tiflow.exec.agent.actions import Assignment, EndedAttempt
 from tiflow.exec.data.attempts import AttemptStore
@@ -19,7 +18,7 @@ ASSIGNMENT = Assignment(1, "j", 7, TaskSpec(work=Command(("false",)), count=1), 
 async def test_a_damaged_file_is_replaced_and_keeps_the_newest_attempts_within_its_limit(tmp_path: Path):
     async def kept(cluster_id: str) -> list[int]:
         request = pb.AttemptsRequest(cluster_id=cluster_id, job_uid=7, to_ms=1 << 53, limit=5_000)
-        return sorted(one["index"] for one in msgpack.decode(await store.read(request)))
+        return sorted(one.index for one in await store.read(request))
 
     (path := tmp_path / "attempts.db").write_bytes(b"damaged" * 1_000)
     store = AttemptStore(str(path), bytes_max=1 << 20)
@@ -71,7 +70,7 @@ async def test_recording_continues_after_damage_that_sqlite_does_not_call_so(tmp
     await record(1)
     await record(1)
 
-    assert msgpack.decode(await store.read(pb.AttemptsRequest(cluster_id="c", job_uid=7, to_ms=1 << 53, limit=9)))
+    assert await store.read(pb.AttemptsRequest(cluster_id="c", job_uid=7, to_ms=1 << 53, limit=9))
     await store.close()
 
 

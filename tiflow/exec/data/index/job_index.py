@@ -14,6 +14,7 @@ from typing import NamedTuple, TypeVar
 from zlib import crc32
 
 import structlog
+from msgspec.structs import replace
 
 from tiflow.daemon.eventloop import next_round
 from tiflow.errors import Unavailable
@@ -23,6 +24,7 @@ from tiflow.exec.data.database import Database
 from tiflow.exec.data.index import scan, tables
 from tiflow.exec.data.index.changes import ChangeQueue, LogKey, Stored
 from tiflow.exec.data.set_aside import Lineage, owner_of
+from tiflow.views.attempts import Attempt
 
 T = TypeVar("T")
 
@@ -65,6 +67,7 @@ class JobIndex:
         self._ballast = f"{directory}/ballast"
         self._has_ballast = False
         self._opened_ms = time.time_ns() // 1_000_000
+        self._whole_since_ms = self._opened_ms  #: no log that was written after this time has been lost or removed
 
     def history_of(self, job_uid: int) -> int:
         """Return a hash of the cluster's `History` in which a job was submitted. A restore may reuse its uid."""
@@ -168,6 +171,24 @@ class JobIndex:
         paths = {stream: logs.log_path(self._data_dir, job_uid, index, attempt, stream) for stream in logs.STREAMS}
         return [(stream, True, b"") for stream, path in paths.items() if os.path.exists(path)]
 
+    async def with_silent_tasks(
+        self, job_uid: int, attempts: Sequence[Attempt], wanted: set[int], *, has_store: bool
+    ) -> list[Attempt]:
+        """Fill in which of the `wanted` tasks have no log, so that readers need not ask for each of them."""
+
+        def marked(db: Connection, one: Attempt) -> Attempt:
+            if has_store and (one.placed_at_ms or 0) <= self._whole_since_ms:
+                return one  # the shared store may have a log that is missing here
+            indexes = sorted(wanted.intersection(range(one.index, one.index + one.tasks)))
+            silent = (index for index in indexes if not self._streams(db, job_uid, index, one.attempt))
+            return replace(one, silent_tasks=tuple(silent))
+
+        def mark_all(db: Connection) -> list[Attempt]:
+            self._scan_first(db, job_uid)
+            return [marked(db, one) for one in attempts]
+
+        return await self._run(mark_all)
+
     async def newest_attempt(self, job_uid: int, index: int) -> int:
         """Return the newest attempt of a task that has a log here; 0: none."""
 
@@ -203,6 +224,7 @@ class JobIndex:
                 if old.has_files and history == self.history_of(job):  # otherwise its files are set aside
                     logs.remove_files(logs.log_path(self._data_dir, job, task, attempt, stream))
                 removed.append(old.key)
+                self._whole_since_ms = max(self._whole_since_ms, old.written_ms + 1)  # times are rounded
                 freed_bytes += old.size_bytes
                 short_bytes += old.short_bytes
                 if freed_bytes >= size_bytes or len(removed) == REMOVED_AT_ONCE:
@@ -292,6 +314,7 @@ class JobIndex:
         return await self._run(scan_next)
 
     def _begin_scan(self) -> None:
+        self._whole_since_ms = time.time_ns() // 1_000_000
         self.is_complete = False
         self._listing = scan.listing(self._data_dir)
 

@@ -101,6 +101,7 @@ class OldLog(NamedTuple):
     size_bytes: int
     short_bytes: int
     has_files: bool
+    written_ms: int
 
 
 def usage(db: Connection) -> Usage:
@@ -148,9 +149,9 @@ def oldest_logs(db: Connection, before_ms: int, *, only_files: bool) -> Iterator
     """Yield the logs that were last written before a time, the oldest first."""
     condition = "AND file_bytes IS NOT NULL" if only_files else ""
     select = f"""SELECT job, history, task, attempt, stream, {_size_of("logs")}, length(chunks),
-        file_bytes IS NOT NULL FROM logs WHERE written_ms < ? {condition} ORDER BY written_ms"""
-    for *key, size_bytes, short_bytes, has_files in db.execute(select, [before_ms]):
-        yield OldLog(LogKey(*key), size_bytes, short_bytes, has_files)
+        file_bytes IS NOT NULL, written_ms FROM logs WHERE written_ms < ? {condition} ORDER BY written_ms"""
+    for *key, size_bytes, short_bytes, has_files, written_ms in db.execute(select, [before_ms]):
+        yield OldLog(LogKey(*key), size_bytes, short_bytes, has_files, written_ms)
 
 
 def remove_logs(db: Connection, keys: Sequence[LogKey]) -> None:
