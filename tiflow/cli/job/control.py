@@ -367,8 +367,8 @@ def wait(ids: tuple[str, ...], timeout_s: float | None) -> int:
             infos |= {id: info for id, info in zip(part, reply, strict=True) if info.uid}
     # report a wrong id now, and not after the jobs before it
     jobs = [client.job(infos[id].id, uid=infos[id].uid) if id in infos else client.job(id) for id in found]
-    # as data, a job that has not succeeded has details that lists lack, such as its traceback
-    final = {one.id: one for one in infos.values() if one.state == "succeeded" or (one.ended and not shows_data())}
+    # as data, a job has details that lists may lack: its traceback, or the result of an archived job
+    final = {one.id: one for one in infos.values() if one.ended and (one.result or not shows_data())}
     return _wait(jobs, len(found) > 1 or ids == ("-",), timeout_s, final)
 
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from tiflow.base.user_text import decode_text
+from tiflow.base.user_text import decode_text, read_all
 from tiflow.cli.common.command import PROJECT_HINT
 from tiflow.cli.common.connection import connect
 from tiflow.cli.common.names import JOB
@@ -245,7 +245,8 @@ def read_ids(arguments: Sequence[str]) -> list[str]:
     ids: list[str] = []
     for argument in arguments:
         if argument == "-":
-            ids += filter(None, map(str.strip, decode_text(sys.stdin.buffer.read(), "stdin").splitlines()))
+            data = read_all(sys.stdin.buffer, "stdin")
+            ids += filter(None, map(str.strip, decode_text(data, "stdin").splitlines()))
         else:
             ids.append(argument)
     for id in ids:
