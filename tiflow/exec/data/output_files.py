@@ -12,6 +12,7 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from typing import BinaryIO, TypedDict
 
+from tiflow.errors import InvalidArgument
 from tiflow.exec.data import layout
 from tiflow.exec.data.unpacking import end_ns, is_unchanged
 from tiflow.exec.linux.trees import make_writable, open_regular
@@ -39,7 +40,8 @@ def collect(
     If the directory holds files that the client sent, `start` is the subdirectory in which the task started. Patterns
     are then relative to `start`, and unchanged files are skipped. `spared` lists files that the caller will keep.
 
-    Return lines for the task's log. Raises OSError if a file cannot be moved.
+    Return lines for the task's log. Raises OSError if a file cannot be moved. If the matching files exceed a limit,
+    moves the files that fit and raises InvalidArgument, so that the task does not succeed without the others.
     """
     if patterns:
         os.makedirs(kept, exist_ok=True)  # an empty directory means that the attempt has no output files
@@ -55,7 +57,9 @@ def collect(
             continue
         name = os.path.relpath(f"/{whole}", f"/{start}") if start else whole
         is_inside = stat.S_ISREG(status.st_mode) and not name.startswith("../")
-        if not (is_inside and any(_matches(name, pattern) for pattern in split)):
+        if stat.S_ISDIR(status.st_mode) and any("**" in pattern or _matches(name, pattern) for pattern in split):
+            beyond.append(name)  # deeper than DEPTH_MAX
+        elif not (is_inside and any(_matches(name, pattern) for pattern in split)):
             if whole not in spared:
                 left.append(name)
                 left_size += status.st_size
@@ -74,13 +78,14 @@ def collect(
     if patterns:
         for parent, _, _ in os.walk(kept):
             _sync(parent)
+    if beyond:
+        raise InvalidArgument(
+            f"outputs: a task can keep at most {FILES_MAX} files and {BYTES_MAX >> 30} GiB, in {DEPTH_MAX} levels of "
+            f"directories; pack the files into an archive, or divide them among tasks. Not kept: {_named(beyond)}"
+        )
     lines = []
     if patterns and not files:
         lines.append(f"no file matches outputs = {list(patterns)}")
-    if beyond:
-        lines.append(
-            f"not kept: {_named(beyond)}: at most {FILES_MAX} files and {BYTES_MAX >> 30} GiB are kept per task"
-        )
     if left:
         remedy = "`outputs` keeps files"
         if is_attached:

@@ -24,7 +24,7 @@ from tiflow.exec.linux.trees import remove_tree, size_bytes
 from tiflow.spec.failures import cut
 from tiflow.spec.model import KeptResult, Result
 
-ENTRIES_MAX = 3 * output_files.FILES_MAX  #: files and directories of one attempt
+ENTRIES_MAX = 10 * output_files.FILES_MAX  #: files and directories of one attempt
 _DRAFT = ".draft"  #: ends the name of what has left its sandbox, but may still belong to a task
 
 Tally: TypeAlias = Callable[[int], None]

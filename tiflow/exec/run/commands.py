@@ -353,9 +353,7 @@ class CommandDriver(Driver[CommandProcess]):
             if end.cause is Cause.SUCCEEDED and isinstance(problem, OSError):
                 end = end.overruled(Cause.EXECUTOR_FAULT, error)
             elif end.cause is Cause.SUCCEEDED:
-                end = replace(end, cause=Cause.CRASHED, error=error)
-            if isinstance(problem, ResultTooLarge):
-                end = replace(end, final=True)
+                end = replace(end, cause=Cause.CRASHED, error=error, final=isinstance(problem, ResultTooLarge))
         return end
 
     def _outcome(self, end: ChildEnded, kill_reason: str, run_us: int) -> TaskEnd:

@@ -7,6 +7,7 @@ from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.actions import Run
 from tiflow.exec.data import layout, persist
 from tiflow.exec.data.index.job_index import JobIndex
+from tiflow.exec.data.results import ResultTooLarge
 from tiflow.exec.run.input_jobs import text_of_item
 from tiflow.exec.sandboxes.pool import Sandbox
 from tiflow.exec.sandboxes.supervisor_client import SupervisorClient
@@ -40,7 +41,9 @@ class OutputCollector:
             limit.reschedule(asyncio.get_running_loop().time() + COLLECT_S_MAX)
 
     async def collect(self, run: Run, index: int, sandbox: Sandbox, note: Callable[[str], None]) -> None:
-        """Store the output files of task `index`. `note` adds a line to the task's log. Raises OSError."""
+        """Store the output files of task `index`. `note` adds a line to the task's log.
+
+        Raises OSError, or ResultTooLarge after storing the files that are within the limits."""
         if sandbox.shares_work_dir:  # such a task has no outputs, and the helper would remove the files of its app
             return
         task = run.assignment
@@ -51,12 +54,15 @@ class OutputCollector:
             raise OSError(str(error)) from None
         call = CollectOutputs(sandbox.work_dir, patterns, target, task.start_in_copy)
         limit = asyncio.timeout(COLLECT_S_MAX if run.slot in self._stopped else None)
+        lines, excess = [], ""
         try:
             async with limit:
                 if limit.when() is None:
                     self._unlimited[run.slot] = limit
                 lines = await self._supervisor.run_helper(sandbox, call)
-        except (OSError, InvalidArgument) as error:
+        except InvalidArgument as error:
+            excess = str(error)
+        except OSError as error:
             if not task.spec.outputs:
                 return  # only a line of the log is missing
             reason = "timed out" if limit.expired() else error
@@ -70,3 +76,5 @@ class OutputCollector:
             await asyncio.to_thread(
                 persist.store_files, sandbox.path, persist.task_of(run, index), self._index.tally(task)
             )
+            if excess:
+                raise ResultTooLarge(excess)

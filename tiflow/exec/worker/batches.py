@@ -5,6 +5,7 @@ The worker may stop before any task. The agent then takes back the tasks that ha
 
 import os
 
+from tiflow.errors import InvalidArgument
 from tiflow.exec.agent.batch_size import BATCH_S
 from tiflow.exec.ends import End
 from tiflow.exec.linux.procs import boot_ns
@@ -136,6 +137,8 @@ class BatchRunner:
         except OSError as error:
             text = f"the executor cannot store the files of this task: {error}"
             end = worker.outcomes.fail(end, text, is_fault=True)
+        except InvalidArgument as error:
+            end = worker.outcomes.fail(end, batch.mask(str(error)), final=True)
         if is_intact:
             directory.clear()
         return end

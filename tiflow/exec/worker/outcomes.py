@@ -106,12 +106,12 @@ class Outcomes:
             return replace(kept, text=previews.result_text(value))
         return kept
 
-    def fail(self, end: End, text: str, *, is_fault: bool = False) -> End:
+    def fail(self, end: End, text: str, *, is_fault: bool = False, final: bool = False) -> End:
         """Log an error after the function has ended. It fails a task that has succeeded so far."""
         self._streams.write_error(f"tiflow: {text}\n")
         if end.error or end.stopped:
             return end
-        return End(None, end.run_us, cut(text), is_fault=is_fault)
+        return End(None, end.run_us, cut(text), final=final, is_fault=is_fault)
 
     def failure(
         self,

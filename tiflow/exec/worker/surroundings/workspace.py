@@ -73,7 +73,7 @@ class Workspace:
         return self.directory.go_back() or not os.path.samestat(before, os.stat("."))
 
     def collect_outputs(self, batch: WorkerBatch, index: int) -> Iterable[str]:
-        """Store the output files of a task, and return lines for its log. Raises OSError."""
+        """Store the output files of a task, and return lines for its log. Raises OSError, InvalidArgument."""
         spec = batch.spec
         kept = layout.new_files(self._settings.sandbox, index, batch.attempt)
         start, spared = (self.sent.start, self.sent.spared) if self.sent else (None, set())
