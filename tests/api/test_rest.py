@@ -197,7 +197,7 @@ def test_the_requests_of_the_clients_of_the_engine_work(http: Http, target_tick:
         ("POST", "jobs", {"argv": ["true"], "items-file": "/etc/passwd"}, 400, "send the items as a list"),
         ("POST", "jobs", b'{"items": ' + b"[" * 9_000, 400, "more than 100 levels deep"),
         ("POST", "jobs", b'{"items": [', 400, "must be a JSON object"),
-        ("POST", "jobs", b"," * 60_000, 413, "at most 50000 values"),
+        ("POST", "jobs", b"," * 210_000, 413, "at most 200000 values"),
         ("POST", "jobs/matching", {"action": "delete", "filter": {"q": ""}}, 400, "would match all jobs"),
         ("POST", "jobs", {"type": "FakeJob", "config": "LCws" * 20_000}, 400, "at most 50000 values"),
         ("POST", "jobs", {"type": "FakeJob", "config": "YSA9IDE="}, 400, "unknown field `a`; a FakeJob takes"),
@@ -248,7 +248,7 @@ def test_a_call_that_is_too_costly_or_too_deep_is_refused(http: Http, cluster: C
         status, answer = http.send("POST", path, body)
         assert (status, text in answer["message"]) == (400, True), answer
     for arguments, options, text in (
-        ([[0] * 60_000], {}, "at most 50000 values"),
+        ([[0] * 210_000], {}, "at most 200000 values"),
         (nested, {}, "levels deep"),
         *(([[]], {name: nested}, f"{name}: is nested") for name in ("delay", "env", "on_failure")),
     ):

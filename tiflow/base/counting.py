@@ -15,6 +15,8 @@ from itertools import accumulate
 from msgspec import Raw
 
 VALUES_MAX = 50_000  #: keys, values and containers that are decoded at once, in a few milliseconds
+#: the same for JSON and for arguments that are sent as data, so that 1 MiB of ordinary numbers fits
+DATA_VALUES_MAX = 200_000
 #: levels of arrays and objects in a request. Recursive code that reads them stays far from Python's recursion limit
 DEPTH_MAX = 100
 TOO_DEEP = f"is nested more than {DEPTH_MAX} levels deep; flatten it, or send it as a string"
@@ -114,18 +116,18 @@ def has_unsafe_keys(encoded: bytes | memoryview | Raw) -> bool:
 
 
 def has_too_many_values(text: bytes) -> bool:
-    """Whether JSON has more than VALUES_MAX commas and opening brackets outside of strings."""
-    if sum(map(text.count, b",[{")) <= VALUES_MAX:
+    """Whether JSON has more than DATA_VALUES_MAX commas and opening brackets outside of strings."""
+    if sum(map(text.count, b",[{")) <= DATA_VALUES_MAX:
         return False
-    return sum(map(_without_strings(text).count, b",[{")) > VALUES_MAX
+    return sum(map(_without_strings(text).count, b",[{")) > DATA_VALUES_MAX
 
 
 def is_too_deep(text: bytes) -> bool:
-    """Whether JSON has more than DEPTH_MAX levels. Only its first VALUES_MAX containers are considered."""
+    """Whether JSON has more than DEPTH_MAX levels. Only its first DATA_VALUES_MAX containers are considered."""
     if sum(map(text.count, b"[{")) <= DEPTH_MAX:
         return False
     changes = _without_strings(text).translate(_DEPTH_CHANGES, _NOT_BRACKETS)
-    depths = accumulate(array("b", changes[: 2 * VALUES_MAX]))
+    depths = accumulate(array("b", changes[: 2 * DATA_VALUES_MAX]))
     return max(depths, default=0) > DEPTH_MAX
 
 
@@ -133,5 +135,5 @@ def _without_strings(text: bytes) -> bytes:
     """Remove the strings from JSON. Each value has at most four quotes, so only a text with too many values keeps
     some of its strings."""
     unescaped = text.replace(rb"\\", b"").replace(rb"\"", b"")
-    parts = unescaped.split(b'"', 4 * (VALUES_MAX + 1))
+    parts = unescaped.split(b'"', 4 * (DATA_VALUES_MAX + 1))
     return b"".join(parts[::2])

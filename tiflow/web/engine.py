@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Struct, ValidationError, convert, json
 from msgspec.structs import asdict, replace
 
-from tiflow.base.counting import VALUES_MAX, has_too_many_values
+from tiflow.base.counting import DATA_VALUES_MAX, VALUES_MAX, has_too_many_values
 from tiflow.base.user_text import decode_lines
 from tiflow.errors import InvalidArgument
 from tiflow.spec.job_file import parse_job
@@ -145,7 +145,7 @@ def spec_of(job: EngineJob) -> JobSpec:
     if not is_json:
         _check_toml_size(data)
     elif has_too_many_values(data):  # base64 hid these values from the check of the body
-        raise InvalidArgument(f"config: must have at most {VALUES_MAX} values")
+        raise InvalidArgument(f"config: must have at most {DATA_VALUES_MAX} values")
     try:
         config = json.decode(data) if is_json else tomllib.loads(data.decode())
     except (ValueError, RecursionError) as error:

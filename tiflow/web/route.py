@@ -7,7 +7,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from enum import EnumType
-from functools import cache
+from functools import cache, partial
 from typing import Annotated, Any, Literal, Protocol, TypeVar, get_args, get_origin
 from urllib.parse import quote
 from uuid import uuid4
@@ -20,7 +20,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from tiflow.base.counting import TOO_DEEP, VALUES_MAX, has_too_many_values, is_too_deep
+from tiflow.base.counting import DATA_VALUES_MAX, TOO_DEEP, VALUES_MAX, has_too_many_values, is_too_deep
 from tiflow.base.suggestions import suggest
 from tiflow.base.user_text import decode_text
 from tiflow.daemon import tasks
@@ -247,7 +247,10 @@ class RestRoute(Struct, frozen=True):
         master.allow_stale(is_stale := wanted == "stale" or (wanted == "available" and is_leader))
         query = _query(request, self.query, self.ignored)
         raw_body = await read_body(request, BODY_BYTES_MAX)
-        body = json_object(raw_body)
+        if len(raw_body) > VALUES_MAX:  # it may have too many values to count them in the event loop
+            body = await master.compute(partial(json_object, raw_body), request.scope[CALLER])
+        else:
+            body = json_object(raw_body)
         for name in self.ignored:
             body.pop(name, None)
         return RouteRequest(
@@ -347,7 +350,9 @@ def _choices(kind: Any, path: str) -> list[str]:
 
 def json_object(data: bytes, name: str = "body") -> dict[str, Any]:
     if has_too_many_values(data):
-        raise TooLarge(f"{name}: must have at most {VALUES_MAX} values; send large input as a URL or a file name")
+        raise TooLarge(
+            f"{name}: must have at most {DATA_VALUES_MAX} values; send large input as a URL or a file name"
+        )
     if is_too_deep(data):
         raise InvalidArgument(f"{name}: {TOO_DEEP}")
     try:

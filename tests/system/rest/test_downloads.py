@@ -83,7 +83,7 @@ def test_only_reads_are_relayed_and_only_to_the_registered_executor(cluster):
 
 def test_an_archived_job_is_read_until_its_executor_is_gone(cluster, tmp_path):
     cluster.add_executor("leaves", labels={"leaves": "yes"})
-    items = ["print('hi')", "'x' * 999", "(1, 2)", "b'x'", "'x' * 2**21", "[0] * 60000", "1 / 0"]
+    items = ["print('hi')", "'x' * 999", "(1, 2)", "b'x'", "'x' * 2**21", "[0] * 210000", "1 / 0"]
     client = cluster.client()
     start_map(client, "builtins:eval", items, id="values", selectors=["leaves"], retries=0)
 

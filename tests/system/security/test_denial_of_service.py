@@ -20,6 +20,7 @@ from tests.system.security.target import TIMEOUT_S, Target
 from tiflow.raft.wire import raft_pb2
 from tiflow.rpc import tiflow_pb2 as pb
 from tiflow.rpc.api import codec
+from tiflow.rpc.api.apps import DeployApp
 from tiflow.rpc.api.attempts import ListTasks
 from tiflow.rpc.api.call_streams import SubmitCalls
 from tiflow.rpc.api.cluster import RaftSnapshot, RaftStatus
@@ -92,10 +93,12 @@ def test_an_expensive_request_does_not_stall_a_master(target: Target, check: Che
 
 
 def test_every_method_counts_values_before_it_decodes_them(target: Target):
-    data = codec.encode({"spec": array([], 60_000)})
     for kind in METHODS.values():
+        is_deploy = kind is DeployApp
+        data = codec.encode({"spec": array([], 400_000 if is_deploy else 60_000)})
+        refusal = "must have at most 300000 keys and values" if is_deploy else TOO_MANY
         is_small = kind.streams and not kind.is_duplex
-        assert ("must have at most 32768 bytes" if is_small else TOO_MANY) in target.send(codec.path(kind), data)
+        assert ("must have at most 32768 bytes" if is_small else refusal) in target.send(codec.path(kind), data)
 
 
 def test_a_small_request_about_an_expensive_object_does_not_stall_a_master(target: Target, check: Check):

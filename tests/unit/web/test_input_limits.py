@@ -39,15 +39,15 @@ def test_toml_that_needs_quadratic_memory_is_not_parsed(table: int, key: int, li
 
 
 def test_commas_count_only_outside_of_strings():
-    assert not has_too_many_values(json.dumps(['a",b,[c],{d}\\'] * 40_000).encode())
+    assert not has_too_many_values(json.dumps(['a",b,[c],{d}\\'] * 190_000).encode())
     for first in ('"', "\\", '\\"'):
-        assert has_too_many_values(json.dumps([first, *[0] * 60_000]).encode())
+        assert has_too_many_values(json.dumps([first, *[0] * 210_000]).encode())
 
 
 def test_brackets_count_only_outside_of_strings():
     assert not is_too_deep(json.dumps(['"[{\\' * 200, [[]] * 200]).encode())
     assert not is_too_deep(b'[{"a":' * 50 + b"1" + b"}]" * 50)
-    hiding = {str(number): "]]]" for number in range(40_000)}
+    hiding = {str(number): "]]]" for number in range(190_000)}
     assert is_too_deep(json.dumps([hiding, json.loads("[" * 100 + "]" * 100)]).encode())
 
 

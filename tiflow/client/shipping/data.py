@@ -21,7 +21,15 @@ from zoneinfo import ZoneInfo
 import msgspec
 from msgspec import msgpack, to_builtins
 
-from tiflow.base.counting import DEPTH_MAX, TOO_DEEP, VALUES_MAX, has_more_values, has_too_many_values, is_too_deep
+from tiflow.base.counting import (
+    DATA_VALUES_MAX,
+    DEPTH_MAX,
+    TOO_DEEP,
+    VALUES_MAX,
+    has_more_values,
+    has_too_many_values,
+    is_too_deep,
+)
 from tiflow.errors import InvalidArgument
 from tiflow.python import calls
 from tiflow.python.encoding import JSON, json_item, json_text_of, plain_arguments
@@ -51,7 +59,7 @@ def arguments_item(args: Sequence[Any], kwargs: Mapping[str, Any], prefix: str =
         named = {key: _checked(value, f"{prefix}{key}") for key, value in kwargs.items()}
         item = json_item(_text([positional, named, "data"], f"{prefix}arguments"))
     _check_size(f"{prefix}arguments", memoryview(item.data).nbytes)
-    if item.code != JSON and has_more_values(bytes(item.data)):
+    if item.code != JSON and has_more_values(bytes(item.data), DATA_VALUES_MAX):
         raise _too_many_values(f"{prefix}arguments")
     return item
 
@@ -99,7 +107,7 @@ def _text(tagged: object, key: str) -> bytes:
 
 
 def _too_many_values(key: str) -> InvalidArgument:
-    return InvalidArgument(f"{key}: can have at most {VALUES_MAX} values as data; store them, and pass their id")
+    return InvalidArgument(f"{key}: can have at most {DATA_VALUES_MAX} values as data; store them, and pass their id")
 
 
 def _checked(value: Any, path: str) -> object:

@@ -10,7 +10,7 @@ from functools import partial
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from tiflow.base.counting import VALUES_MAX, has_more_values, has_too_many_values
+from tiflow.base.counting import DATA_VALUES_MAX, has_more_values, has_too_many_values
 from tiflow.daemon.offload import INLINE_BYTES_MAX, offload
 from tiflow.errors import InvalidArgument
 from tiflow.master.admission import admission, data_calls
@@ -102,7 +102,7 @@ def _encode_and_admit(
 def _from_json(template: Template, text: bytes, steps_max: int, *, needs_digest: bool) -> EncodedArguments:
     name, function = names.bare(template.name), payloads.function_of(template)
     if has_too_many_values(text):
-        raise InvalidArgument(f"{name}: the arguments must have at most {VALUES_MAX} values; pass a URL instead")
+        raise InvalidArgument(f"{name}: the arguments must have at most {DATA_VALUES_MAX} values; pass a URL instead")
     args, kwargs = parse_arguments(text)
     check_fit(name, function.parameters, len(args), tuple(kwargs))
     try:

@@ -11,7 +11,14 @@ from typing import Any
 from msgspec import MsgspecError, msgpack
 from msgspec.structs import replace
 
-from tiflow.base.counting import UNSAFE_KEYS, VALUES_MAX, has_more_values, has_too_many_values, has_unsafe_keys
+from tiflow.base.counting import (
+    DATA_VALUES_MAX,
+    UNSAFE_KEYS,
+    VALUES_MAX,
+    has_more_values,
+    has_too_many_values,
+    has_unsafe_keys,
+)
 from tiflow.errors import InvalidArgument, NotFound, PermissionDenied
 from tiflow.master.admission.plain_digests import plain_digest
 from tiflow.master.translation import payloads
@@ -174,8 +181,8 @@ def _call_in(template: Template, given: EncodedArguments, item: Any, steps_max: 
 
 def _decode(data: bytes, key: str) -> Any:
     """Decode msgpack, and make sure that the value accounts for all of its bytes. Extensions are not decoded."""
-    if has_more_values(data):
-        raise InvalidArgument(f"{key}: must have at most {VALUES_MAX} values; pass a URL instead")
+    if has_more_values(data, DATA_VALUES_MAX):
+        raise InvalidArgument(f"{key}: must have at most {DATA_VALUES_MAX} values; pass a URL instead")
     if has_unsafe_keys(data):
         raise InvalidArgument(f"{key}: {UNSAFE_KEYS}")
     try:
@@ -205,7 +212,7 @@ def _json_in(value: object, key: str) -> bytes:
     if not isinstance(text, bytes):
         raise _not_data(key, "an upload")
     if has_too_many_values(text):
-        raise InvalidArgument(f"{key}: must have at most {VALUES_MAX} values; pass a URL instead")
+        raise InvalidArgument(f"{key}: must have at most {DATA_VALUES_MAX} values; pass a URL instead")
     return text
 
 

@@ -24,6 +24,8 @@ class DeployApp(Request[Deployment], frozen=True):
 
     right = Right(SUBMITTER, app="name", changes_app=True)
     if_unanswered = SAFE
+    values_max = 300_000  # a function with five typed parameters has about 110
+    if_too_large = "split the app into several apps"
     name: Text
     version: AppVersion
     token: Text

@@ -59,10 +59,10 @@ def decode_request(kind: type[Request[Any]], data: bytes) -> Request[Any]:
     size_bytes = len(data)
     if size_bytes > VALUES_MAX:  # each value takes at least one byte
         check_request_size(kind, data)
-        if has_more_values(data):
+        if has_more_values(data, kind.values_max):
             raise InvalidArgument(
-                f"{kind.__name__}: must have at most {VALUES_MAX} keys and values in all lists and tables together; "
-                "pass long lists as items or in files"
+                f"{kind.__name__}: must have at most {kind.values_max} keys and values in all lists and tables "
+                f"together; {kind.if_too_large}"
             )
     if size_bytes > SAFE_BYTES_MAX and has_unsafe_keys(data):
         raise InvalidArgument(f"{kind.__name__}: {UNSAFE_KEYS}")

@@ -5,6 +5,7 @@ from typing import Annotated, ClassVar, Generic, TypeAlias, TypeVar
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
+from tiflow.base.counting import VALUES_MAX
 from tiflow.errors import OutcomeUnknown
 from tiflow.security.rights import Right
 from tiflow.spec.model import Millis
@@ -43,6 +44,8 @@ class Request(Struct, Generic[Reply], frozen=True, omit_defaults=True, forbid_un
     streams: ClassVar[bool] = False  #: whether the method returns a stream of replies
     is_duplex: ClassVar[bool] = False  #: whether the caller also sends a stream; see `rpc.duplex`
     anywhere: ClassVar[bool] = False  #: whether any master can answer, and not only the leader
+    values_max: ClassVar[int] = VALUES_MAX  #: keys and values in all its lists and tables together
+    if_too_large: ClassVar[str] = "pass long lists as items or in files"
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()

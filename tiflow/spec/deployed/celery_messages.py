@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec import Struct, msgpack
 
-from tiflow.base.counting import TOO_DEEP, VALUES_MAX, has_too_many_values, is_too_deep
+from tiflow.base.counting import DATA_VALUES_MAX, TOO_DEEP, has_too_many_values, is_too_deep
 from tiflow.errors import InvalidArgument, PermissionDenied
 from tiflow.spec.deployed.apps import FUNCTION_NAME_CHARS_MAX
 
@@ -133,7 +133,7 @@ def check_is_data(message: bytes) -> tuple[str, str]:
 
 def _parse(text: bytes) -> Any:
     if has_too_many_values(text):
-        raise InvalidArgument(f"message: must have at most {VALUES_MAX} values; pass a URL instead")
+        raise InvalidArgument(f"message: must have at most {DATA_VALUES_MAX} values; pass a URL instead")
     if is_too_deep(text):
         raise InvalidArgument(f"message: {TOO_DEEP}")
     return json.loads(text.decode(), object_pairs_hook=_object)

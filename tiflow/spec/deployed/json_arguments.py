@@ -105,7 +105,11 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-_decode = json.JSONDecoder(parse_float=Decimal, parse_constant=_refuse_constant, object_pairs_hook=_object).decode
+def _decimal(text: str) -> Decimal:
+    return Decimal(text)  # in a Python function, so that other threads can run between many numbers
+
+
+_decode = json.JSONDecoder(parse_float=_decimal, parse_constant=_refuse_constant, object_pairs_hook=_object).decode
 
 
 class Word(str):

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Raw, Struct, json, msgpack
 
-from tiflow.base.counting import has_more_values, has_unsafe_keys
+from tiflow.base.counting import DATA_VALUES_MAX, VALUES_MAX, has_more_values, has_unsafe_keys
 from tiflow.errors import FailedPrecondition, NotFound, Unavailable
 from tiflow.python.encoding import Pickled
 from tiflow.python.json_copy import with_named_floats
@@ -149,9 +149,9 @@ def _why_unreadable(type: str, result: Result, row: EndedTasks, job_id: str) -> 
     return ""
 
 
-def as_json(data: bytes) -> tuple[str, Raw]:
+def as_json(data: bytes, values_max: int = VALUES_MAX) -> tuple[str, Raw]:
     """Return the type and the value for a result line. `data` may be any bytes, because tasks control it."""
-    if has_more_values(data):
+    if has_more_values(data, values_max):
         return "large", _NULL
     if has_unsafe_keys(data):  # a plain value has only strings as keys
         return "invalid", _NULL
@@ -185,7 +185,7 @@ async def _kept(call: RouteRequest, job: JobInfo, row: EndedTasks, index: int, k
             return "away", _NULL
     except NotFound:
         return "lost", _NULL
-    return await call.master.compute(partial(as_json, data), call.by)
+    return await call.master.compute(partial(as_json, data, DATA_VALUES_MAX), call.by)
 
 
 async def _original_or_copy(
