@@ -251,3 +251,13 @@ async def test_a_call_never_gets_the_old_value_of_a_secret(start, leader, run):
     for value in ("first", "second"):
         (_, seen), _ = await run("secret", secrets={"DB": "default/db"}, message={"secrets": {"DB": value}})
         assert seen == value[::-1]
+
+
+async def test_the_idle_processes_are_limited(start, leader, run):
+    await start(leader, preamble="import tiflow.exec.run.worker_pool as pool; pool.IDLE_EXTRA = 1\n")
+
+    pids = [(await run("pid", program))[0] for program in "abc"]
+    assert all(map(is_alive, pids))
+    pids += [(await run("pid", program))[0] for program in "defg"]
+
+    await eventually(lambda: list(filter(is_alive, pids)) == pids[-3:])
