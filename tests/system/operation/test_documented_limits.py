@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from functools import cached_property, partial
+from functools import cached_property, partial, reduce
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -180,6 +180,22 @@ def send_directory(world: World, sizes: list[int]) -> None:
         patch.setattr("tiflow.client.shipping.working_dir.FILES_MAX", 100)
         patch.setattr("tiflow.client.shipping.working_dir.BYTES_MAX", MIB)
         world.client.start(WAITS, working_dir=directory).cancel()
+
+
+def read_job_file(world: World, size: int) -> None:
+    path = world.new_directory() / "job.toml"
+    path.write_text('argv = ["true"]\n'.ljust(MIB - 1, "#"))
+    if size > MIB:
+        os.truncate(path, size)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("tiflow.base.user_text.BYTES_MAX", MIB)
+        tiflow.load_job(path)
+
+
+def use_key(world: World, levels: int) -> None:
+    key = reduce(lambda inner, _: (inner,), range(levels), "a")
+    with tiflow.connect(world.cluster.master_addrs):
+        tiflow.task(lambda key: None, limit=tiflow.Limit("keyed", concurrency=1, key="key")).start(key).result(LONG_S)
 
 
 def keep_files(world: World, script: str) -> None:
@@ -390,7 +406,12 @@ CASES: dict[str, list[Case]] = {
         ),
     ],
     "Length of a job id": [option("id", "x" * 128, "x" * MIB)],
-    "Labels on a job": [option("labels", *({f"l{number}": "x" for number in range(count)} for count in (64, 6_400)))],
+    "A job file, a file of settings": [refused(read_job_file, MIB, 100 << 30, "at most 1 MiB")],
+    "Levels of tuples": [refused(use_key, 16, 160, "more than 16 levels")],
+    "Labels on a job": [
+        option("labels", {"a": "x" * 256}, {"a": "x" * MIB}),
+        option("labels", *({f"l{number}": "x" for number in range(count)} for count in (64, 6_400))),
+    ],
     "`calls_per_worker`": [
         refused(
             lambda world, count: world.client.start({"function": "builtins:abs"}, calls_per_worker=count).cancel(),
@@ -474,8 +495,8 @@ ELSEWHERE = {
         "unit/master/translation/test_published_rows.py",
         "test_the_values_of_each_job_have",
     ),
-    "Step results in a workflow": ("system/jobs/test_workflow_size_limits.py", "test_"),
-    "Signals and requests": ("system/jobs/test_workflow_size_limits.py", "test_"),
+    "Step results in a workflow": ("system/jobs/test_workflow_size_limits.py", "test_steps_beyond_the_limit"),
+    "Signals and requests": ("system/jobs/test_workflow_size_limits.py", "test_signals_have_a_limit"),
     "Received signals whose keys": (
         "unit/sched/actions/workflows/test_workflows.py",
         "test_a_new_round_has_one_step",
