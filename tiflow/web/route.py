@@ -25,6 +25,7 @@ from tiflow.base.suggestions import suggest
 from tiflow.base.user_text import decode_text
 from tiflow.daemon import tasks
 from tiflow.errors import Internal, InvalidArgument, NotLeader, OutcomeUnknown, TiflowError, Unavailable
+from tiflow.rpc.api.arguments import JSON_ARGUMENTS_BYTES_MAX
 from tiflow.rpc.api.jobs import CloneJob
 from tiflow.rpc.api.request import Request as ApiRequest
 from tiflow.rpc.api.request import outcome_unknown
@@ -41,7 +42,7 @@ T = TypeVar("T")
 
 PREFIX = "/api/v1/"
 CALLER = "tiflow.caller"  #: ASGI scope key for the caller, set once a request has passed the gate
-BODY_BYTES_MAX = 1 << 20
+BODY_BYTES_MAX = JSON_ARGUMENTS_BYTES_MAX
 PAGE_SIZE, PAGE_SIZE_MAX = 100, 1_000
 ANSWER_S_MAX = 45.0
 CONSISTENCIES = ("strong", "available", "stale")

@@ -210,8 +210,8 @@ def too_many_files_fail_once_and_the_others_are_kept(world: World) -> None:
     assert (len(below.files()), len(above.files()), above.tasks()[0].attempt) == (100, 100, 1)
 
 
-def post_vectors(world: World, count: int) -> None:
-    assert world.post("count", [[1] * 1_536] * count) == 1_536 * count
+def post_vectors(world: World, count: int, number: float = 1) -> None:
+    assert world.post("count", [[number] * 1_536] * count) == 1_536 * count
 
 
 def send_vectors_as_caller(number: float, world: World, count: int) -> None:
@@ -378,8 +378,11 @@ CASES: dict[str, list[Case]] = {
         refused(keep_files, "truncate -s 1M a.png", "truncate -s 1T a.png", "Not kept: a.png"),
         refused(keep_files, *(f"mkdir -p {'d/' * n}; touch {'d/' * n}a.png" for n in (100, 1_000)), "100 levels"),
     ],
-    "Request body or single result": [
-        refused(lambda world, size: world.post("length", "x" * size), MIB - KIB, 2 * MIB, "413"),
+    "Request body": [
+        refused(lambda world, size: world.post("length", "x" * size), 3 * MIB - KIB, 4 * MIB, "413"),
+        refused(partial(post_vectors, number=-0.012345678901234567), 90, 110, "413"),
+    ],
+    "Single result": [
         refused(lambda world, size: world.post("letters", size), MIB - KIB, 2 * MIB - KIB, "more than 1048576 bytes"),
         refused(lambda world, count: world.post("embed", count), 116_000, 230_000, "more than 1048576 bytes"),
     ],

@@ -35,7 +35,7 @@ from tiflow.python import calls
 from tiflow.python.encoding import JSON, json_item, json_text_of, plain_arguments
 from tiflow.python.json_copy import with_named_floats
 from tiflow.python.signatures import constructor_of
-from tiflow.rpc.api.arguments import JSON_ARGUMENTS_BYTES_MAX
+from tiflow.rpc.api.arguments import DATA_ARGUMENTS_BYTES_MAX
 from tiflow.spec.deployed.json_arguments import load_data, parse_json
 from tiflow.spec.deployed.model_fields import FOLDED, UNSET, can_vary, fields_in, is_model, is_tag, parts_of
 from tiflow.spec.failures import describe
@@ -79,9 +79,9 @@ def check_map(count: int, size_bytes: int) -> None:
 
 
 def _check_size(key: str, size_bytes: int) -> None:
-    if size_bytes > JSON_ARGUMENTS_BYTES_MAX:
+    if size_bytes > DATA_ARGUMENTS_BYTES_MAX:
         raise InvalidArgument(
-            f"{key}: can have at most {JSON_ARGUMENTS_BYTES_MAX >> 20} MiB as data, got {size_bytes:,} bytes; store "
+            f"{key}: can have at most {DATA_ARGUMENTS_BYTES_MAX >> 20} MiB as data, got {size_bytes:,} bytes; store "
             "large values elsewhere and pass their id, split a map, or use the role submitter instead of caller"
         )
 

@@ -25,7 +25,7 @@ from tiflow.master.translation import payloads
 from tiflow.master.translation.cache import Cache
 from tiflow.python import previews
 from tiflow.python.encoding import ARGUMENTS, JSON, is_plain, json_text_of
-from tiflow.rpc.api.arguments import JSON_ARGUMENTS_BYTES_MAX, EncodedArguments, JsonArguments
+from tiflow.rpc.api.arguments import DATA_ARGUMENTS_BYTES_MAX, EncodedArguments, JsonArguments
 from tiflow.rpc.api.starts import StartCall
 from tiflow.sched.state.cluster import Template
 from tiflow.sched.state.state import State
@@ -135,8 +135,8 @@ def _calls_in(template: Template, given: EncodedArguments, steps_max: int) -> It
     """Decode and check the data-only arguments of a call, or of each item of a map, and yield them. `steps_max`
     limits the work of checking them all."""
     size_bytes = sum(map(len, given.items))
-    if size_bytes > 2 * JSON_ARGUMENTS_BYTES_MAX:  # clients stop earlier, and do not count the envelopes
-        raise InvalidArgument(f"arguments: must have at most {JSON_ARGUMENTS_BYTES_MAX} bytes; pass a URL instead")
+    if size_bytes > 2 * DATA_ARGUMENTS_BYTES_MAX:  # clients stop earlier, and do not count the envelopes
+        raise InvalidArgument(f"arguments: must have at most {DATA_ARGUMENTS_BYTES_MAX} bytes; pass a URL instead")
     count = 1 if given.map_count is None else given.map_count
     if count > VALUES_MAX:
         raise InvalidArgument(f"items: must be at most {VALUES_MAX} as data, got {count}; split the map")

@@ -11,7 +11,8 @@ from tiflow.security.rights import Right
 from tiflow.spec.arguments import ARGUMENT_CLASSES_MAX
 from tiflow.spec.model import ARGUMENTS_MAX, Attachment, InputJob
 
-JSON_ARGUMENTS_BYTES_MAX = 1 << 20
+JSON_ARGUMENTS_BYTES_MAX = 3 << 20  #: room for 90 embeddings of 1,536 numbers with all their digits
+DATA_ARGUMENTS_BYTES_MAX = 1 << 20  #: of the arguments that a client with the role `caller` encodes
 
 
 class JsonArguments(Struct, frozen=True, forbid_unknown_fields=True, tag="json"):
