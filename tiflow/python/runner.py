@@ -435,6 +435,9 @@ class Runner(Submitter, Starter, Protocol):
     def call(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the value of a plain call."""
 
+    def contenders(self, futures: list[Any]) -> list[Any]:
+        """Return some of the futures and jobs, including the one that ends first."""
+
     def completed(
         self, futures: "Sequence[Future[Any]]", timeout_s: float | None, *, needs_all: bool = False
     ) -> "Iterator[Future[Any]]":

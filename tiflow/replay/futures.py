@@ -4,6 +4,7 @@ from bisect import insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from concurrent.futures import CancelledError
+from operator import attrgetter, indexOf
 from typing import Any, Never, Protocol
 from weakref import WeakSet, WeakValueDictionary
 
@@ -493,6 +494,23 @@ class Waiter:
             if spec.kind != SIGNAL and (spec.wait_ms or 0) < linger_ms:
                 return linger_ms
         return 0
+
+    def contenders(self, futures: list[Any]) -> list[Any]:
+        """Drop the futures that `completed` cannot yield first if it has no timeout. This may wait for a step.
+
+        A loop over `tiflow.wait` passes all pending futures for each step, so they are searched without Python calls.
+        """
+        history, steps, others = self._history, futures, []
+        history.check_caller()
+        if set(map(type, futures)) != {StepFuture}:
+            steps = [one for one in futures if type(one) is StepFuture]
+            others = [one for one in futures if type(one) is not StepFuture]
+        numbers = list(map(attrgetter("number"), steps))
+        while not (order := min(filter(None, map(history.end_orders.get, numbers)), default=0)):
+            if others or not steps or history.must_raise:
+                return futures
+            self.wait_for_any(numbers)
+        return [steps[indexOf(map(history.end_orders.get, numbers), order)], *others]
 
     def completed(self, futures: Sequence[Any], timeout_ms: Millis | None) -> Iterator[StepFuture]:
         """Yield the futures in the order in which they ended. Raises TimeoutError if the timer ended first."""

@@ -93,6 +93,7 @@ class WorkflowHistory:
         _has_replayed = True
         self.steps: dict[int, RecordedStep] = {}  #: by number
         self.ended: list[int] = []  #: numbers, in the order in which they have ended
+        self.end_orders: dict[int, int] = {}  #: by number: `order_of` the steps that have ended
         self.ranks: dict[int, int] = {}  #: by number; see `rank_of`
         self.count = 0  #: number of steps that the function has reached
         self._counts: dict[tuple[str, str], int] = {}  #: like `count`, by kind and name
@@ -353,6 +354,7 @@ class WorkflowHistory:
             if step.outcome is None:
                 continue
             self.ended.append(step.spec.number)
+            self.end_orders[step.spec.number] = step.order
             cause = self.steps.get(step.outcome.cause)
             if cause is not None and cause.outcome is not None:  # a skipped step raises the exception of its cause
                 outcome = replace(cause.outcome, cause=step.outcome.cause)

@@ -601,6 +601,11 @@ class Replay:
     def send_signal(self, name: str, value: object, to: object) -> None:
         self._waiter.send_signal(name, value, to)
 
+    def contenders(self, futures: list[Any]) -> list[Any]:
+        if self._waiter.awaits is not None:  # `completed` must see all futures, to refuse any that is not done
+            return futures
+        return self._waiter.contenders(futures)
+
     def completed(self, futures: Sequence[Any], timeout_s: float | None, *, needs_all: bool = False) -> Iterator[Any]:
         for future in futures:
             if not isinstance(future, StepFuture):

@@ -61,16 +61,19 @@ def wait(futures: Iterable[W], timeout: Timeout = None, return_when: str = stand
         raise ValueError(f"return_when = {return_when!r}: must be one of {', '.join(_CONDITIONS)}")
     wanted, done = _checked(futures), set[W]()
     needs_all = timeout is None and return_when == standard.ALL_COMPLETED
-    with suppress(TimeoutError), closing(_completed(wanted, timeout, needs_all=needs_all)) as ended:
+    watched, replay = wanted, replay_runner()
+    if replay is not None and timeout is None and return_when == standard.FIRST_COMPLETED:
+        watched = replay.contenders(wanted)
+    with suppress(TimeoutError), closing(_completed(watched, timeout, needs_all=needs_all)) as ended:
         for one, future in ended:
             done.add(one)
             if return_when == standard.FIRST_COMPLETED:
                 break
             if return_when == standard.FIRST_EXCEPTION and not future.cancelled() and _has_failed(future):
                 break
-    if replay_runner() is None:  # a replay could not repeat this
+    if replay is None:  # a replay could not repeat this
         done.update(one for one in wanted if isinstance(one, standard.Future) and one.done())
-    return Waited(done, set(wanted) - done)
+    return Waited(done, set(wanted) - done)  # stored runs depend on the order of a set that is built in this way
 
 
 @overload
@@ -222,6 +225,8 @@ def _checked(futures: Iterable[W]) -> list[W]:
     if isinstance(futures, standard.Future | HasFuture):
         raise TypeError("expected a list of futures or jobs, got a single one; use its method result()")
     found = list(futures)
+    if all(issubclass(kind, standard.Future | HasFuture) for kind in set(map(type, found))):
+        return found
     for one in found:
         if not isinstance(one, standard.Future | HasFuture):
             raise TypeError(f"expected futures or jobs, got {one!r:.80}; get them from `submit`, `map` or `start`")
