@@ -10,6 +10,7 @@ so a cluster restored from an online backup is given a new id.
 Restored members start with the state as a snapshot and an empty log, in a new term in which no member has voted.
 """
 
+import io
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import sha256
@@ -70,6 +71,7 @@ def read_member(directory: Path, machine: StateMachine) -> Backup:
             replace_state = machine.load(snapshot.body)
             replace_state()
             covered, covered_term = snapshot.index, snapshot.term
+            del snapshot  # it is as large as the state
         if recovered.entries and recovered.entries[0][1] > covered + 1:
             raise FailedPrecondition(
                 f"{directory}: the log begins at entry {recovered.entries[0][1]}, but the snapshot does not reach it"
@@ -88,8 +90,15 @@ def read_member(directory: Path, machine: StateMachine) -> Backup:
         term=max(recovered.term, last_term, identity.term_floor),
         last_term=last_term,
         last_index=last_index,
-        state=b"".join(machine.snapshot()),
+        state=state_of(machine),
     )
+
+
+def state_of(machine: StateMachine) -> bytes:
+    """Return `Backup.state`. Joining the slices would need twice the memory."""
+    file = io.BytesIO()
+    file.writelines(machine.snapshot())
+    return file.getvalue()
 
 
 def online(node: NodeStatus, members: Sequence[str]) -> Backup:
@@ -162,10 +171,11 @@ def decode(data: bytes, path: Path) -> Backup:
             f"{path}: not a backup file, or written by an incompatible version of tiflow; name a file that "
             "`tiflow cluster backup` has written"
         )
-    if zlib.crc32(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
+    checked = memoryview(data)[:-_CRC_BYTES]
+    if zlib.crc32(checked) != int.from_bytes(data[-_CRC_BYTES:], "little"):
         raise InvalidArgument(f"{path}: does not match its checksum; copy the file again, or take a new backup")
     try:
-        return msgspec.msgpack.decode(data[len(MAGIC) : -_CRC_BYTES], type=Backup)
+        return msgspec.msgpack.decode(checked[len(MAGIC) :], type=Backup)
     except msgspec.MsgspecError as error:
         raise InvalidArgument(f"{path}: {error}") from None
 

@@ -1,5 +1,7 @@
 """The backup of a stopped master is checked and restored, without any processes."""
 
+import tracemalloc
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -8,11 +10,13 @@ from msgspec.structs import replace
 
 from tests.system.metadata.conftest import listed
 from tests.system.metadata.masters import Master
+from tiflow.errors import FailedPrecondition
 from tiflow.master.archive.copy import page_of
 from tiflow.master.backups import backup_file
 from tiflow.master.backups.backup_blobs import ExecutorAccess
 from tiflow.meta.archive_file import ArchiveFile
 from tiflow.raft import backup
+from tiflow.spec.data.items import items_encode
 from tiflow.spec.model import Attachment, Blob
 
 MEMBERS = ("m:1",)
@@ -54,6 +58,45 @@ def test_a_restore_has_the_state_and_the_archive_and_begins_a_history(master: Ma
     assert (old.id, new.id, new.after, new.revision) == ("c", "", master.state.next_uid - 1, master.state.revision)
     with closing(ArchiveFile(tmp_path / "new/raft")) as file:
         assert [row.id for row in listed(file.history)] == ["second", "first"]
+
+
+def peak_bytes(run: Callable[[], object]) -> int:
+    tracemalloc.start()
+    try:
+        run()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def test_verify_and_restore_keep_few_copies_of_the_state(master: Master, tmp_path: Path):
+    for number in range(200):
+        master.start(f"large-{number}", items=items_encode([bytes(60_000)]))
+    path = back_up(master, tmp_path, archived=2)
+
+    verifying = peak_bytes(lambda: backup_file.verify(path, tmp_path / "scratch"))
+    restoring = peak_bytes(lambda: backup_file.restore([path], tmp_path / "new/raft", name="m:1", members=MEMBERS))
+
+    assert verifying / path.stat().st_size < 3
+    assert restoring / path.stat().st_size < 4
+
+
+@pytest.mark.parametrize("fault", ["", "lost", "changed"])
+def test_verify_compares_the_last_change_of_each_archived_job(master: Master, tmp_path: Path, monkeypatch, fault):
+    page = page_of(0, master.cluster.archive)
+    first, second = (record for _, record in page.changes)
+    changed_during_backup = replace(page, after=2, to=3, changes=((3, first),))
+    page = replace(page, changes=((1, replace(first, body=second.body)), (2, second)))
+    monkeypatch.setattr(backup_file, "_pages_of_member", lambda *args: iter([page, changed_during_backup]))
+    path, write = back_up(master, tmp_path, archived=2), ArchiveFile.write
+    if fault:
+        changes = ((2, replace(second, body=first.body)),) if fault == "changed" else ()
+        wrong = replace(page, changes=(page.changes[0], *changes))
+        monkeypatch.setattr(ArchiveFile, "write", lambda file, given: write(file, given if given.after else wrong))
+        with pytest.raises(FailedPrecondition, match=r"archived job.* is missing or different"):
+            backup_file.verify(path, tmp_path / "scratch")
+    else:
+        assert backup_file.verify(path, tmp_path / "scratch")[1] == 2
 
 
 def test_a_restore_names_what_it_would_lose(master: Master, tmp_path: Path):

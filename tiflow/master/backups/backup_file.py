@@ -327,7 +327,10 @@ def restore(
         state = newest.machine.state
         lacks_writes = chosen.online or not _have_stopped_majority(backups)
         _begin_history(state, chosen.cluster_id, lacks_jobs=newest.missing_changes > 0, lacks_writes=lacks_writes)
-        chosen = replace(chosen, state=b"".join(newest.machine.snapshot()))
+        for reader in readers:  # free the old states before the new one is encoded
+            reader.backup = replace(reader.backup, state=b"")
+        backups, chosen = [reader.backup for reader in readers[: len(paths)]], replace(chosen, state=b"")
+        chosen = replace(chosen, state=backup.state_of(newest.machine))
 
         def add_files() -> None:
             _write_blobs(readers, data_dir)  # first, so that a failure leaves `directory` empty
@@ -431,36 +434,44 @@ def verify(path: Path, scratch: Path, keys: Path | None = None) -> tuple[Restore
         findings = inspect(reader, keys=[keys] if keys else [])
         for key in reader.blobs:
             deque(reader.blob(key), maxlen=0)
-        made, state = reader.backup, reader.machine.state
-        add_files = partial(_write_archive, reader, scratch)
+        expected = hashlib.sha256()
+        deque(map(expected.update, reader.machine.snapshot()), maxlen=0)
+        del reader.machine  # each form of the state is freed as soon as the next one exists
+        made, add_files = reader.backup, partial(_write_archive, reader, scratch)
         identity = backup.restore(made, [made], scratch, name="verify", members=("verify",), add_files=add_files)
-        archived = _compare(reader, scratch)
-    return Restored(identity, made, state, findings), archived
+        made = reader.backup = replace(made, state=b"")
+        machine = ReplicaMachine()
+        if hashlib.sha256(backup.read_member(scratch, machine).state).digest() != expected.digest():
+            raise _differs(path, "the state")
+        try:
+            archived = _compare_archive(reader, scratch)
+        except sqlite3.Error as error:
+            raise FailedPrecondition(f"{scratch}: {reason(error)}") from None
+    return Restored(identity, made, machine.state, findings), archived
 
 
-def _compare(reader: BackupReader, scratch: Path) -> int:
-    """Compare a restored directory with its backup. Return the number of archived jobs."""
-    jobs = set()
-
-    def check(holds: bool, what: str) -> None:
-        if not holds:
-            raise FailedPrecondition(f"{reader.path}: {what} is missing or different after a restore; back up again")
-
-    check(backup.read_member(scratch, ReplicaMachine()).state == b"".join(reader.machine.snapshot()), "the state")
-    with closing(ArchiveFile(scratch)) as file:
-        expected: dict[int, int] = {}  # checksums of the bodies, by uid
-        for record in (record for page in reader.pages() for _, record in page.changes):
-            if record.job is None:
-                expected.pop(record.uid, None)
-            else:
-                expected[record.uid] = zlib.crc32(record.body)
+def _compare_archive(reader: BackupReader, scratch: Path) -> int:
+    """Compare a restored archive with its backup. Return the number of archived jobs. Raises sqlite3.Error."""
+    # An archive may have millions of jobs, so the checksums of their bodies are kept on disk.
+    with closing(ArchiveFile(scratch)) as file, closing(sqlite3.connect(scratch / "expected.db")) as expected:
+        expected.execute("CREATE TABLE jobs (uid INTEGER PRIMARY KEY, crc INTEGER, is_found INTEGER)")
+        for page in reader.pages():
+            checksums = [(one.uid, None if one.job is None else zlib.crc32(one.body)) for _, one in page.changes]
+            expected.executemany("REPLACE INTO jobs VALUES (?, ?, 0)", checksums)
+        find = "UPDATE jobs SET is_found = 1 WHERE uid = ? AND crc = ?"
         for record in (record for page in _pages(file, reader.position) for _, record in page.changes):
-            if record.job is not None:
-                same = expected.get(record.uid) == zlib.crc32(record.body) and _is_readable(record)
-                check(same, f"the archived job {record.job.id}")
-                jobs.add(record.uid)
-    check(jobs == expected.keys(), "an archived job")
-    return len(jobs)
+            if record.job is None:
+                continue
+            if not (expected.execute(find, (record.uid, zlib.crc32(record.body))).rowcount and _is_readable(record)):
+                raise _differs(reader.path, f"the archived job {record.job.id}")
+        count, found = expected.execute("SELECT count(crc), total(is_found) FROM jobs").fetchone()
+    if count != found:
+        raise _differs(reader.path, "an archived job")
+    return int(count)
+
+
+def _differs(path: Path, what: str) -> FailedPrecondition:
+    return FailedPrecondition(f"{path}: {what} is missing or different after a restore; back up again")
 
 
 def _is_readable(record: JobRecord) -> bool:
