@@ -136,15 +136,16 @@ class PickledFunction:
             return pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)
         return self.dump_item((args, kwargs), (*args, *kwargs.values()))
 
-    def dump_item(self, item: object, parts: Sequence[object] = ()) -> Any:
-        """Pickle an item. For `parts`, see `pickler.pack_for_call`."""
-        pickled, second = dump_with_role(item, self._of_items, self._packer, "the arguments", parts)
+    def dump_item(self, item: object, parts: Sequence[object] = (), packer: Packer | None = None) -> Any:
+        """Pickle an item, by default with the function's packer. For `parts`, see `pickler.pack_for_call`."""
+        packer = packer or self._packer
+        pickled, second = dump_with_role(item, self._of_items, packer, "the arguments", parts)
         if second.generators:  # a function among the arguments may name one
             self._refuse_generators(second)
         if self._first is None or not second.shares_data_with(self._first) or self._is_outdated():
             return pickled
         role = pickler.PickleRole(first=self._first, is_continued=True)
-        return dump_with_role(item, role, self._packer, "the arguments", parts)[0]
+        return dump_with_role(item, role, packer, "the arguments", parts)[0]
 
     def _is_outdated(self) -> bool:
         return self._may_change and bool(self._dump_function()[0] != self.pickled)

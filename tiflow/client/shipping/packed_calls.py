@@ -17,6 +17,7 @@ from tiflow.client.shipping.refs import Ref, StoredValue, of_outcome, put
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import InvalidArgument
 from tiflow.python import future
+from tiflow.python.calls import PARTS_MAX
 from tiflow.python.pickling import packing, pickler
 from tiflow.python.pickling.input_jobs import Placeholder
 from tiflow.python.pickling.packing import Package
@@ -32,6 +33,7 @@ T = TypeVar("T")
 
 #: maximum number of values in a job; the remaining attachments are for its items and its code
 BLOBS_MAX = ATTACHMENTS_MAX - 1_500
+SHARED_BYTES_MIN = 4 << 10  #: a smaller argument is cheaper to copy than to read from a file for each call
 _NOT_SHARED = (int, float, type(None), packing.Reference, Future)  #: not worth a section of their own
 
 
@@ -65,8 +67,8 @@ class InputFuture(future.Future[Any]):
 class Packed:
     """A package whose inputs may be futures that are not done. Its blobs last as long as this object."""
 
-    def __init__(self, package: Package, upload: Upload) -> None:
-        self.package, self.upload = package, upload
+    def __init__(self, package: Package, upload: Upload, inline_bytes: int = INLINE_BYTES_MAX) -> None:
+        self.package, self.upload, self._inline_bytes = package, upload, inline_bytes
         self.job_uids: list[int] = []  #: the jobs among its inputs for which the masters will wait
         self._content = package.sections, package.buffers, list(map(weakref.ref, package.inputs))
 
@@ -87,7 +89,7 @@ class Packed:
             values.append(value)
         self.package.inputs[:] = values  # frees the futures
         whole = replace(self.package, inputs=[value.short for value in values])
-        short = packing.shorten(whole, INLINE_BYTES_MAX, self.upload, "the arguments")
+        short = packing.shorten(whole, self._inline_bytes, self.upload, "the arguments")
         packages = (short, whole, *(value.package for value in values))
         blobs = list(dict.fromkeys(blob for package in packages for blob in package.blobs()))
         if len(blobs) > BLOBS_MAX:
@@ -181,6 +183,46 @@ class CallPacker:
             packed.take_jobs()
         packed.take_results()
         return packed, used
+
+
+class SharingPacker:
+    """A `calls.Packer` for the items of a `start_map`, which makes a section of each argument.
+
+    A section becomes a blob once its copies exceed the size of an item. So unique arguments stay in the pages of the
+    items, and do not use up the blobs of a job.
+    """
+
+    inline_bytes = 0
+
+    def __init__(self, packer: CallPacker) -> None:
+        self._upload, self._bytes_max = packer.upload, packer.inline_bytes
+        self._copies: dict[int, int] = {}  #: by the hash of a section, because a generator may change an object
+
+    def pack(
+        self, value: Any, role: pickler.PickleRole, parts: Iterable[object], name: str
+    ) -> tuple[Packed, pickler.Pickler]:
+        found = [one for part in parts for one in _parts_of(part)]
+        writer = packing.SectionWriter(self._upload, name, self._bytes_max)
+        # A pickle depends on the pickles before it, and the shared arguments usually come last.
+        package, used = pickler.pack_for_call(value, writer, role, found[::-1][:PARTS_MAX])
+        return Packed(package, self._upload, self._bytes_max), used
+
+    def share(self, packed: Packed) -> bool:
+        """Replace the sections that have been copied often enough. Return whether there are any."""
+        sections, is_shared = packed.package.sections, False
+        for at, section in enumerate(sections):
+            if isinstance(section, bytes) and len(section) > SHARED_BYTES_MIN:
+                copies = self._copies[hash(section)] = self._copies.get(hash(section), 0) + 1
+                if copies * len(section) > self._bytes_max:
+                    sections[at], is_shared = self._upload.add(section, name="the arguments"), True
+        return is_shared
+
+
+def _parts_of(argument: Any) -> Iterable[object]:
+    """An argument such as {"id": 7, "prompt": prompt} may differ in each item, and still contain a shared value."""
+    if type(argument) is dict and len(argument) < PARTS_MAX:
+        return argument, *argument.values()
+    return (argument,)
 
 
 class Attachments:

@@ -13,7 +13,7 @@ from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from tiflow.client.shipping import program
-from tiflow.client.shipping.packed_calls import Attachments, CallPacker
+from tiflow.client.shipping.packed_calls import SHARED_BYTES_MIN, Attachments, CallPacker, Packed, SharingPacker
 from tiflow.client.shipping.uploads import Upload
 from tiflow.errors import FailedPrecondition, InvalidArgument, TiflowError
 from tiflow.python import calls, previews, running
@@ -76,15 +76,16 @@ def python_work(
     upload: Upload,
     *,
     takes_jobs: bool = False,
+    inline_bytes: int = ITEM_BYTES_MAX,
 ) -> tuple[Python, tuple[bytes, ...], tuple[Attachment, ...]]:
     """Return the work that calls `function`, the encoded items, and the blobs of large values. This waits for any
-    futures among the items. For `takes_jobs`, see `CallPacker`.
+    futures among the items. For `takes_jobs` and `inline_bytes`, see `CallPacker`.
 
     Raises InvalidArgument if the function or an item cannot be pickled, and the errors of `upload` and the futures.
     """
     if isinstance(items, str | bytes):
         raise InvalidArgument(f"items = {items!r:.80}: must be a list, for example [{items!r:.40}]")
-    packer, attachments = CallPacker(upload, ITEM_BYTES_MAX, takes_jobs=takes_jobs), Attachments()
+    packer, attachments = CallPacker(upload, inline_bytes, takes_jobs=takes_jobs), Attachments()
     work, pickled = function_work(function, path, packer, attachments, may_change=not isinstance(items, Sized))
     blocks, has_pickles = encode_items(items, function, pickled, packer, attachments)
     if has_pickles or pickled is not None:
@@ -117,19 +118,32 @@ def encode_items(
     pickled: calls.PickledFunction | None,
     packer: CallPacker,
     attachments: Attachments,
+    *,
+    may_share: bool = True,
 ) -> tuple[tuple[bytes, ...], bool]:
-    """Return the blocks of the items, and whether any of them is pickled. Their blobs are added to `attachments`."""
+    """Return the blocks of the items, and whether any of them needs this Python. Their blobs go to `attachments`."""
     is_complete, source = isinstance(items, Sequence), iter(items)
-    by_value = False
+    is_single = type(items) is list and len(items) == 1
+    by_value, sharing = False, SharingPacker(packer) if may_share and not is_single else None
     blocks: list[bytes] = []
 
     def encode(index: int, item: object) -> Raw:
         nonlocal by_value
-        data = _plain_item(item)
+        plain = _plain_item(item)
+        data: Any = plain
         if data is None or len(data) > ITEM_BYTES_MAX:
-            by_value, dumped = True, attachments.encode(pickle_item(item, index, function, pickled, packer), index)
-            data = msgpack.encode(call_item(0, dumped, previews.describe_arguments(*_arguments_in(item))))
-        return Raw(data)
+            by_value, data = True, pickle_item(item, index, function, pickled, packer)
+        elif len(data) > packer.inline_bytes:  # every Python can load plain values, without the function's objects
+            data = pickle_item(item, index, function, None, packer)
+        if sharing is not None and isinstance(data, Packed):
+            sharing.share(data)
+        elif sharing is not None and len(data) > _copied_bytes_max(item, is_plain=data is plain):
+            split = pickle_item(item, index, function, None if data is plain else pickled, sharing)
+            data = split if sharing.share(split) else data
+        if plain is not None and data is plain:
+            return Raw(plain)
+        dumped = attachments.encode(data, index)
+        return Raw(msgpack.encode(call_item(0, dumped, previews.describe_arguments(*_arguments_in(item)))))
 
     # Items of a list are encoded in blocks, which is faster. A generator may change an item after it has yielded it.
     while True:
@@ -137,7 +151,9 @@ def encode_items(
         data = None
         if is_complete:
             block = list(block)
-            data = encode_plain(block)
+            # a block would copy a large item that is repeated, before its size is known
+            if len(block) < 2 or len(encode_plain(block[0]) or b"") <= SHARED_BYTES_MIN:
+                data = encode_plain(block)
         if data is None or len(data) > ITEM_BYTES_MAX:
             block = list(starmap(encode, enumerate(block, len(blocks) * ITEMS_PER_BLOCK)))
             data = msgpack.encode(block)
@@ -149,6 +165,11 @@ def encode_items(
                 f"items: must be at most {TASKS_PER_JOB_MAX}; process several items per task, or use more jobs"
             )
     return tuple(blocks), by_value
+
+
+def _copied_bytes_max(item: object, *, is_plain: bool) -> int:
+    """The masters can show a call's only argument in full, as long as it stays plain."""
+    return previews.DECODED_BYTES_MAX if is_plain and type(item) is not ArgumentsItem else SHARED_BYTES_MIN
 
 
 def _arguments_in(item: object) -> ArgumentsItem:
@@ -166,7 +187,7 @@ def _plain_item(item: object) -> bytes | None:
 
 
 def pickle_item(
-    item: object, index: int | None, function: object, pickled: calls.PickledFunction | None, packer: CallPacker
+    item: object, index: int | None, function: object, pickled: calls.PickledFunction | None, packer: calls.Packer
 ) -> Any:
     """Pickle the arguments of a call. `index` is None unless the call is part of a map. Raises InvalidArgument,
     which names the argument by its parameter if `function` has a signature."""
@@ -176,7 +197,7 @@ def pickle_item(
     try:
         if pickled is None:
             return calls.dump_item((args, kwargs), packer, name, parts)
-        return pickled.dump_item((args, kwargs), parts)
+        return pickled.dump_item((args, kwargs), parts, packer)
     except TiflowError:
         raise
     except Exception as error:  # a user's __reduce__ may raise anything

@@ -125,7 +125,11 @@ def _add_python(
 
     upload = upload_for(batch.client, given)
     batch.uploads.append(upload)
-    work, blocks, attachments = encoding.python_work(function, items, path, upload, takes_jobs=True)
+    has_several = call is not None and len(call.args) + len(call.kwargs) > 1  # other jobs may share one argument
+    inline_bytes = INLINE_BYTES_MAX if has_several else encoding.ITEM_BYTES_MAX
+    work, blocks, attachments = encoding.python_work(
+        function, items, path, upload, takes_jobs=True, inline_bytes=inline_bytes
+    )
     if not NEED_IDENTITY.isdisjoint(given):
         work = with_identity(work, function, given)
     job = PythonJob(work, blocks, attachments, given, traveling(given, of_caller))

@@ -63,9 +63,9 @@ class Reference:
 class SectionWriter:
     """The file that a pickler writes to. Small sections stay inline in the package."""
 
-    def __init__(self, sink: Sink, name: str) -> None:
+    def __init__(self, sink: Sink, name: str, inline_bytes: int = INLINE_BYTES_MAX) -> None:
         self.package = Package([], [], 0, [])
-        self._sink, self._name = sink, name
+        self._sink, self._name, self._inline_bytes = sink, name, inline_bytes
         self._chunks: list[Any] = []
         self._alone = 0
 
@@ -91,7 +91,7 @@ class SectionWriter:
     def cut(self) -> None:
         """End the current section."""
         chunks, self._chunks = self._chunks, []
-        if sum(chunk.nbytes for chunk in chunks) > INLINE_BYTES_MAX:
+        if sum(chunk.nbytes for chunk in chunks) > self._inline_bytes:
             self.package.sections.append(self._sink.add(*chunks, name=self._name))
         elif chunks:
             self.package.sections.append(b"".join(chunks))
