@@ -34,6 +34,7 @@ FAILURES: dict[str, list[Failure]] = {
     "raft": [
         Failure(2000002278, "slow followers waited for a leader that had resigned and had room again"),
         Failure(2000036208, "the same, while the third member was down"),
+        Failure(2000705325, "the oracle counted a late acknowledgement of entries that a newer leader had replaced"),
     ],
     "sched": [
         Failure(

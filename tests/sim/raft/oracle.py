@@ -29,6 +29,7 @@ class Oracle:
         self._lost_acks: dict[str, tuple[int, int]] = {}  # the same, from before a member lost its disk
         self._wiped: set[str] = set()  # members that have ever lost data
         self._acknowledged: dict[str, int] = {}  # index up to which each member acknowledged entries
+        self._truncations: dict[str, list[tuple[int, int]]] = {}  # (term, last index) of each member's truncations
 
     # --- called by the members
 
@@ -64,7 +65,9 @@ class Oracle:
             self._binding_terms[sender] = term
             if message.append_reply.success:
                 verified = message.append_reply.next_index - 1
-                self._acknowledged[sender] = max(self._acknowledged.get(sender, 0), verified)
+                # A reply waits for the disk, and meanwhile a newer leader may have replaced the entries.
+                kept = min([verified, *(last for later, last in self._truncations.get(sender, ()) if later > term)])
+                self._acknowledged[sender] = max(self._acknowledged.get(sender, 0), kept)
                 self._last_acks[sender] = max(self._last_acks.get(sender, (0, 0)), (term, verified))
             return
         if kind == "vote_reply":
@@ -73,8 +76,9 @@ class Oracle:
         if self._votes.setdefault((sender, term), candidate) != candidate:
             raise Violation(f"{sender} voted for {self._votes[sender, term]} and {candidate} in term {term}")
 
-    def truncated(self, name: str, last: int) -> None:
-        """Note that `name` truncated its log after entry `last`, as its leader demanded."""
+    def truncated(self, name: str, last: int, term: int) -> None:
+        """Note that `name` truncated its log after entry `last`, as the leader of `term` demanded."""
+        self._truncations.setdefault(name, []).append((term, last))
         self._acknowledged[name] = min(self._acknowledged.get(name, 0), last)
 
     def wiped(self, name: str) -> None:
@@ -153,10 +157,10 @@ class WatchedWal(WriteAheadLog):
 
     def deleteEntriesFrom(self, place: int) -> None:
         super().deleteEntriesFrom(place)
-        self._oracle.truncated(self._name, self.last_index)
+        self._oracle.truncated(self._name, self.last_index, self.term)
 
     def adopt_snapshot(self, index: int, term: int) -> None:
         kept = self.term_of(index) == term
         super().adopt_snapshot(index, term)
         if not kept:
-            self._oracle.truncated(self._name, index)
+            self._oracle.truncated(self._name, index, self.term)
