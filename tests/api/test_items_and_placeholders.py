@@ -154,3 +154,19 @@ def test_each_run_reads_the_items_of_its_own_day(
     with pytest.raises((InvalidArgument, FailedPrecondition), match="cannot be read"):  # today has no directory
         client.schedules.trigger(name)
     client.schedules.delete(name)
+
+
+def test_a_deep_directory_outside_the_outputs_fails_no_task(client: tiflow.Client):
+    script = f"mkdir -p tmp/{'a/' * 105} out; touch out/kept"
+    job = client.start({"argv": ["sh", "-c", script], "outputs": ["out/**"]})
+
+    assert job.wait(LONG_S).state == "succeeded"
+    assert kept_files(job) == [(0, "out/kept")]
+
+
+def test_a_schedule_is_refused_if_the_rows_of_its_table_are_too_large(client: tiflow.Client, tmp_path: Path):
+    (tmp_path / "wide.csv").write_text("n" * 100 + "\n" + "1\n" * 50_000)
+    spec = tiflow.load_job(job_file(tmp_path, 'argv = ["echo", "{item}"]\nitems-table = "wide.csv"'))
+
+    with pytest.raises(InvalidArgument, match="at most 4 MiB of items"):
+        client.schedules.create("wide", spec, cron="@daily")

@@ -6,6 +6,7 @@ from itertools import repeat
 import pytest
 
 import tiflow
+from tiflow.client.shipping import packed_calls
 from tiflow.client.shipping.uploads import Upload
 
 CALLS, LARGE = 120, "p" * 100_000
@@ -88,3 +89,25 @@ def test_unique_arguments_do_not_use_up_the_blobs_of_a_job(client, uploaded):
 
     assert measure.start_map(documents, prompt=LARGE).result() == [(one, len(LARGE)) for one in documents]
     assert len(uploaded) < CALLS / 2  # pages hold several items
+
+
+def test_shared_arguments_that_refer_to_each_other_keep_their_order(client):
+    class Node:
+        def __init__(self, number):
+            self.number, self.padding = number, "p" * 50_000
+
+        def __hash__(self):
+            return self.number
+
+    member, group = Node(1), Node(2)
+    member.group, group.members = group, {member}
+    number_of = tiflow.task(lambda _, group, member: member.number)
+
+    assert number_of.start_map(range(30), group=group, member=member).result() == [1] * 30
+
+
+def test_sharing_leaves_a_job_enough_blobs(client, monkeypatch):
+    monkeypatch.setattr(packed_calls, "BLOBS_MAX", 10)
+    documents = [str(number).ljust(60_000) for number in range(12) for _ in range(20)]
+
+    assert measure.start_map(range(240), documents).result() == [(number, 60_000) for number in range(240)]

@@ -311,7 +311,7 @@ async def read_body(request: Request, bytes_max: int) -> bytes:
     except ClientDisconnect:
         raise InvalidArgument("body: the connection was closed before the body was complete") from None
     if len(body) > bytes_max or len(text := decode_text(bytes(body), "body").encode()) > bytes_max:
-        raise TooLarge(f"body: must have at most {bytes_max} bytes")
+        raise TooLarge(f"body: must have at most {bytes_max} bytes; split the input, or send a URL")
     return text
 
 

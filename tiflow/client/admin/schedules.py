@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from datetime import date
 from typing import TYPE_CHECKING, Any
@@ -28,7 +27,7 @@ from tiflow.rpc.api.schedules import (
     StopBackfill,
     TriggerSchedule,
 )
-from tiflow.spec.model import SPEC_BYTES_MAX, JobSpec
+from tiflow.spec.model import JobSpec
 from tiflow.spec.options import FollowUp
 from tiflow.views.records import ScheduleInfo
 from tiflow.views.schedule_grid import ScheduleGrid
@@ -36,9 +35,11 @@ from tiflow.views.schedule_grid import ScheduleGrid
 if TYPE_CHECKING:
     from tiflow.client.shipping import ship as shipping
     from tiflow.spec import job_file
+    from tiflow.spec.data import sources
 else:  # most commands do not need them
     job_file = Deferred("tiflow.spec.job_file")
     shipping = Deferred("tiflow.client.shipping.ship")
+    sources = Deferred("tiflow.spec.data.sources")
 
 GRID_REQUESTS_MAX = 120  #: each waits half a second for large runs to be read
 
@@ -113,12 +114,7 @@ class Schedules:
         elif args or kwargs:
             raise InvalidArgument('args and kwargs need a deployed function; pass "APP/FUNCTION" instead of a job')
         check_type("spec", spec, JobSpec)
-        path = spec.task.items_file
-        if os.path.isfile(path) and os.path.getsize(path) > SPEC_BYTES_MAX:  # otherwise, only the runs would fail
-            raise InvalidArgument(
-                f"{path}: a schedule can read at most {SPEC_BYTES_MAX >> 20} MiB of items; split the list among "
-                "several schedules, or schedule a function that reads it and calls `start_map`"
-            )
+        sources.check_fits_schedule(spec.task)
         spec = job_file.with_options(spec, {"on_failure": on_failure, "on_success": on_success})
         request = CreateSchedule(
             name=name,

@@ -197,14 +197,19 @@ class SharingPacker:
     def __init__(self, packer: CallPacker) -> None:
         self._upload, self._bytes_max = packer.upload, packer.inline_bytes
         self._copies: dict[int, int] = {}  #: by the hash of a section, because a generator may change an object
+        self._previous: dict[int, object] = {}  #: the arguments of the previous item, by their ids
+        self._shared: set[int] = set()
 
     def pack(
         self, value: Any, role: pickler.PickleRole, parts: Iterable[object], name: str
     ) -> tuple[Packed, pickler.Pickler]:
         found = [one for part in parts for one in _parts_of(part)]
         writer = packing.SectionWriter(self._upload, name, self._bytes_max)
-        # A pickle depends on the pickles before it, and the shared arguments usually come last.
-        package, used = pickler.pack_for_call(value, writer, role, found[::-1][:PARTS_MAX])
+        # A pickle depends on the pickles before it, so the repeated arguments come first. Otherwise the order stays,
+        # because objects that refer to each other may load only in that order.
+        found.sort(key=lambda one: id(one) not in self._previous)
+        self._previous = {id(one): one for one in found}
+        package, used = pickler.pack_for_call(value, writer, role, found[:PARTS_MAX])
         return Packed(package, self._upload, self._bytes_max), used
 
     def share(self, packed: Packed) -> bool:
@@ -212,8 +217,11 @@ class SharingPacker:
         sections, is_shared = packed.package.sections, False
         for at, section in enumerate(sections):
             if isinstance(section, bytes) and len(section) > SHARED_BYTES_MIN:
-                copies = self._copies[hash(section)] = self._copies.get(hash(section), 0) + 1
-                if copies * len(section) > self._bytes_max:
+                key = hash(section)
+                copies = self._copies[key] = self._copies.get(key, 0) + 1
+                has_room = key in self._shared or len(self._shared) < BLOBS_MAX // 4  # large values need the rest
+                if has_room and copies * len(section) > self._bytes_max:
+                    self._shared.add(key)
                     sections[at], is_shared = self._upload.add(section, name="the arguments"), True
         return is_shared
 
@@ -221,7 +229,7 @@ class SharingPacker:
 def _parts_of(argument: Any) -> Iterable[object]:
     """An argument such as {"id": 7, "prompt": prompt} may differ in each item, and still contain a shared value."""
     if type(argument) is dict and len(argument) < PARTS_MAX:
-        return argument, *argument.values()
+        return *argument.values(), argument
     return (argument,)
 
 

@@ -195,20 +195,18 @@ class NamedFunction:
             items if items is column else _noting(items, column)
             for items, column in zip(iterables, columns, strict=True)
         ]
-        is_complete = all(isinstance(items, Sequence) for items in iterables)
-        may_share = is_complete or not self._options.get("id")  # otherwise a repeated start is compared by its bytes
         with self._upload() as upload:
             attachments = packed_calls.Attachments()
             packer = packed_calls.CallPacker(upload, encoding.ITEM_BYTES_MAX, takes_jobs=True)
             with pickler.only_importable() as classes:
                 items = new_jobs.map_items(sources, kwargs)
-                blocks, _ = encoding.encode_items(items, self._local, None, packer, attachments, may_share=may_share)
+                blocks, _ = encoding.encode_items(items, self._local, None, packer, attachments)
             count = items_count(blocks)
             task = TaskSpec(Python("app:function"), count, blocks, attachments=attachments.result())
             task = ship.with_pages(task, upload)
             keys = argument_keys((*columns, *([value] for value in kwargs.values())))
             digest = 0
-            if is_complete:  # other iterables may be exhausted now
+            if all(isinstance(items, Sequence) for items in iterables):  # others may be exhausted now
                 digest = self._digest("map", iterables, kwargs)
             arguments = EncodedArguments(
                 task.items, len(columns), tuple(kwargs), task.attachments, count, keys, digest=digest

@@ -118,13 +118,11 @@ def encode_items(
     pickled: calls.PickledFunction | None,
     packer: CallPacker,
     attachments: Attachments,
-    *,
-    may_share: bool = True,
 ) -> tuple[tuple[bytes, ...], bool]:
     """Return the blocks of the items, and whether any of them needs this Python. Their blobs go to `attachments`."""
     is_complete, source = isinstance(items, Sequence), iter(items)
     is_single = type(items) is list and len(items) == 1
-    by_value, sharing = False, SharingPacker(packer) if may_share and not is_single else None
+    by_value, sharing = False, None if is_single else SharingPacker(packer)
     blocks: list[bytes] = []
 
     def encode(index: int, item: object) -> Raw:

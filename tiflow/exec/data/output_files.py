@@ -57,7 +57,7 @@ def collect(
             continue
         name = os.path.relpath(f"/{whole}", f"/{start}") if start else whole
         is_inside = stat.S_ISREG(status.st_mode) and not name.startswith("../")
-        if stat.S_ISDIR(status.st_mode) and any("**" in pattern or _matches(name, pattern) for pattern in split):
+        if stat.S_ISDIR(status.st_mode) and any(_matches(name, _up_to_stars(pattern)) for pattern in split):
             beyond.append(name)  # deeper than DEPTH_MAX
         elif not (is_inside and any(_matches(name, pattern) for pattern in split)):
             if whole not in spared:
@@ -167,6 +167,11 @@ def _matches(name: str, pattern: tuple[str, ...]) -> bool:
         stay = {position for position in at if pattern[position] == "**"}
         at = skip(stay | {position + 1 for position in at - stay if fnmatchcase(part, pattern[position])})
     return end in at
+
+
+def _up_to_stars(pattern: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the pattern of the directories that may contain a match at any depth."""
+    return pattern[: pattern.index("**") + 1] if "**" in pattern else pattern
 
 
 def _named(names: list[str]) -> str:

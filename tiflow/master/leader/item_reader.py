@@ -9,7 +9,7 @@ import grpc.aio
 from msgspec.structs import replace
 
 from tiflow.daemon.offload import offload
-from tiflow.errors import InvalidArgument, Unavailable
+from tiflow.errors import Unavailable
 from tiflow.master.executors.term import Term
 from tiflow.master.translation import payloads
 from tiflow.rpc import tiflow_pb2 as pb
@@ -23,7 +23,7 @@ from tiflow.sched.state.schedules import Schedule
 from tiflow.spec import cron, placeholders, validate
 from tiflow.spec.arguments import Arguments, encode_arguments
 from tiflow.spec.data.items import are_distinct, check_items, items_count
-from tiflow.spec.data.sources import source_at
+from tiflow.spec.data.sources import source_at, too_many_for_schedule
 from tiflow.spec.model import SPEC_BYTES_MAX, JobSpec, Millis, ScheduledTime, TaskSpec
 
 READ_TIMEOUT_S = 10.0
@@ -60,10 +60,7 @@ class ItemReader:
         reply = await self._ask(schedule, task, *source_at(task, time))
         size = reply.ByteSize()
         if size > SPEC_BYTES_MAX:
-            raise InvalidArgument(
-                f"items: must have at most {SPEC_BYTES_MAX} bytes, got {size}; use directories as items, or split "
-                "the job"
-            )
+            raise too_many_for_schedule(task.items_from, size)
         items = await offload(lambda: _checked_items(schedule, spec, tuple(reply.items)))
         return replace(items, at_ms=at_ms) if placeholders.has_time(task.items_from) else items
 

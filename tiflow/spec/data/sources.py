@@ -9,6 +9,7 @@ import os
 import re
 import sysconfig
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from itertools import takewhile
 from typing import Any
 
@@ -24,6 +25,7 @@ from tiflow.spec.limit_option import with_item_keys
 from tiflow.spec.model import SPEC_BYTES_MAX, STDLIB, Files, JobSpec, ScheduledTime, TaskSpec
 
 CHARS_MAX = 512 << 20  #: total length of the items that a client reads
+TOO_MANY_ITEMS = "split the list, or let a function read it and call `start_map` for each part"
 _ESCAPED = re.compile(r"\[([^\]!])\]")
 
 
@@ -94,6 +96,26 @@ def _check_lines(text: str, name: str) -> None:
                 raise InvalidArgument(f"{name}: line {number} has a value that tiflow has masked; restore it")
 
 
+def check_fits_schedule(task: TaskSpec) -> None:
+    """Raise InvalidArgument if this machine has a schedule's file of items, and a run could not read that many."""
+    path = task.items_file
+    if not os.path.isfile(path):
+        return
+    size = os.path.getsize(path)
+    if size <= SPEC_BYTES_MAX:
+        with suppress(InvalidArgument):  # the executors may see another file, and report their own errors
+            size = sum(map(len, items_encode(read_items("", path, has_rows=task.has_rows))))
+    if size > SPEC_BYTES_MAX:
+        raise too_many_for_schedule(path, size)
+
+
+def too_many_for_schedule(source: str, size: int) -> InvalidArgument:
+    return InvalidArgument(
+        f"{source}: a schedule can read at most {SPEC_BYTES_MAX >> 20} MiB of items, got {size} bytes, including "
+        f"the names of any columns for each row; {TOO_MANY_ITEMS}"
+    )
+
+
 def source_at(task: TaskSpec, scheduled: ScheduledTime | None) -> tuple[str, str]:
     """Return the pattern and the file of a task's items, for the time of a run. Raises InvalidArgument."""
     try:
@@ -118,9 +140,7 @@ def _check_directory(pattern: str) -> None:
 def _check_size(chars: int, chars_max: int, key: str) -> None:
     """Raise InvalidArgument if the items are too large for a job: a pattern may match all files of a disk."""
     if chars > chars_max:
-        raise InvalidArgument(
-            f"{key}: must have at most {chars_max} characters; use directories as items, or split the list"
-        )
+        raise InvalidArgument(f"{key}: must have at most {chars_max} bytes; {TOO_MANY_ITEMS}")
 
 
 def with_items(spec: JobSpec) -> JobSpec:

@@ -121,7 +121,10 @@ def _check_titles(text: str, above: list[list[str]], separator: str) -> None:
 
     A spreadsheet fills a title up with separators, and writes no space after a separator."""
     bare = [number for number, row in enumerate(above, 1) if len(row) == 1 and _is_filled(row)]
-    if bare and (bare[-1] == len(above) or f"{separator} " in next(islice(_lines(text), len(above), None))):
+    if not bare:
+        return
+    header = next(islice(_lines(text), len(above), None))
+    if bare[-1] == len(above) or f"{separator} " in header or (len(bare) > 1 and header.count(separator) == 1):
         other = "," if separator == ";" else ";"
         raise ValueError(
             f"row {bare[-1]} may be a title, or belong to a table of one column; remove the title, or for one "

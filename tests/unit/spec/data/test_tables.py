@@ -95,6 +95,7 @@ def test_a_typed_table(text: str, expected: list[dict[str, str]]):
         ("id\n1\nid\n2\n", "row 3 repeats the header"),
         ("Name\nBob\n\nMüller, Jan\nMeier, Eva\n", "row 2 may be a title.*sep=;"),
         ('Orders\n\nid, name\n1, "Doe, Jane"\n', "row 1 may be a title"),
+        ("name\nAda\n\nMüller,Jan\nMeier,Eva\n", "row 2 may be a title"),
         ("name\na\tb\nc\td\n", "row 1 may be a title"),
         ("id,url\r\n1,https://example.org/?page=******\r\n", "line 2 has a value that tiflow has masked"),
         ('id,call\n1,"{""token"":******}"\n', "line 2 has a value that tiflow has masked"),
