@@ -42,6 +42,7 @@ BENCHMARKS = {
         "a cluster with a full archive, a million logs and a long backlog, compared with a new cluster",
         "--scale 0.002 --seconds 2 --rounds 1 --settle 2 --json .tools/peers/aged-brief.json",
     ),
+    "breadth": Benchmark("each feature through each interface, at a usual size and at ten times it", "--scale 0.01"),
     "scale": Benchmark("masters with up to 1,000 executors", "--seconds 2 --niceness 0 3"),
     "sustained": Benchmark(
         "ten minutes at the full rate of `start`, with TLS and archiving",
