@@ -257,7 +257,9 @@ class EagerMasters:
                 return self._list(request)
             case ListSteps(with_input=False):
                 captured = step_pages.capture(state, self._look_at(request.id, request.uid))
-                page = step_pages.step_page(captured, request.filter, request.start, request.limit, sees_input=True)
+                page = step_pages.StepPager().page(
+                    captured, request.filter, request.start, request.limit, sees_input=True
+                )
                 return replace(page, now_ms=captured.job.ended_at_ms or state.clock.wall_ms)
         raise FailedPrecondition(f"the request {type(request).__name__} {NEEDS_CLUSTER}")
 

@@ -22,7 +22,7 @@ from tiflow.master.translation import payloads, steps
 from tiflow.master.translation.input_jobs import responsible_input, with_results
 from tiflow.master.views.jobs import job_info
 from tiflow.master.views.retry_plan import describe_retry
-from tiflow.master.views.step_pages import capture, step_page
+from tiflow.master.views.step_pages import StepPager, capture
 from tiflow.master.workflows import repairs
 from tiflow.master.workflows.repairs import Plan, WorkflowRepair
 from tiflow.rpc.api.jobs import DeleteJob, WaitJobs
@@ -65,6 +65,7 @@ class RepairService:
     def __init__(self, context: Context, jobs: JobService) -> None:
         self._context = context
         self._jobs = jobs
+        self._pager = StepPager()
 
     async def find_with_steps(self, job_id: str, uid: int) -> tuple[State, Call]:
         """Like `Context.find`, but raise FailedPrecondition unless the job is a workflow whose steps are kept."""
@@ -93,7 +94,7 @@ class RepairService:
             run_input = RunInput(key, b"".join(arguments.items), blobs, job.request.scheduled, work.input_jobs)
 
         show_values = payloads.task_spec_of(state, job).show_values
-        read = partial(step_page, capture(state, job), request.filter, request.start, request.limit)
+        read = partial(self._pager.page, capture(state, job), request.filter, request.start, request.limit)
         page = await offload(
             lambda: shown_steps(replace(read(sees_input=sees_input), show_values=show_values), caller.principal)
         )

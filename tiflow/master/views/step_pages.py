@@ -7,9 +7,9 @@ the steps of `tiflow.uuid`, and of `tiflow.now`.
 """
 
 import re
-from bisect import insort
+from bisect import bisect_left, insort
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import zip_longest
 from operator import attrgetter
 
@@ -50,6 +50,8 @@ LINKS_MAX = 200  #: per entry of a folded page
 _PUBLISHED = (PUBLISH, "", "")
 _ALWAYS_FOLDED = (_PUBLISHED, (CALL, "uuid", ""), (CALL, "tiflow.now", ""))
 _ONLY_FUTURE = re.compile(r"(\w+=)?<step \d+>")
+
+_Pages = Callable[[int, int], StepPage]  #: takes the first number and the limit
 
 
 class Captured(Struct, frozen=True):
@@ -123,11 +125,26 @@ def _with_attempts(step: RecordedStep, row: parts.Step, call: Call | None) -> Re
     )
 
 
-def step_page(
-    captured: Captured, wanted: StepFilter, start: int, limit: int, *, sees_input: bool = False
-) -> StepPage:
-    """Return the steps from the number `start` on. This reads all steps of the job, so call it in a thread.
-    Without `sees_input`, a search ignores arguments, because it could confirm a guess."""
+class StepPager:
+    """Keeps the newest list until its last page is read, so that a reader of all pages examines each step once."""
+
+    def __init__(self) -> None:
+        self._kept: tuple[object, _Pages] | None = None
+
+    def page(
+        self, captured: Captured, wanted: StepFilter, start: int, limit: int, *, sees_input: bool = False
+    ) -> StepPage:
+        """Return the steps from the number `start` on. This may read all steps of the job, so call it in a thread.
+        Without `sees_input`, a search ignores arguments, because it could confirm a guess."""
+        retry_times = [end_of_backoff(call, captured.clock) for call in captured.calls.values()]
+        key = replace(captured, clock=Clock()), retry_times, wanted, sees_input  # only these times need the clock
+        pages = self._kept[1] if self._kept and self._kept[0] == key else _pages(captured, wanted, sees_input)
+        page = pages(start, limit)
+        self._kept = (key, pages) if page.next else None
+        return page
+
+
+def _pages(captured: Captured, wanted: StepFilter, sees_input: bool) -> _Pages:
     job = captured.job
     steps, pending = all_steps(captured)
     by_number = {step.spec.number: step for step in steps}
@@ -153,20 +170,26 @@ def step_page(
         steps = [step for step in steps if states[step.spec.number] == wanted.state]
 
     entries = _entries(steps, wanted.fold)
-    remaining = [members[0] for number, members in entries.items() if number >= start]
-    page = next(in_parts(remaining[:limit], size_of, PAGE_BYTES, PAGE_STEPS), [])
-    shown = {step.spec.number: entries[step.spec.number] for step in page}
-    return StepPage(
-        steps=tuple(_with_origin(step, by_number, states[step.spec.number]) for step in page),
-        next=remaining[len(page)].spec.number if len(page) < len(remaining) else 0,
-        total=len(by_number),
-        signals=dict(captured.signals.most_common(SIGNAL_NAMES_MAX)),
-        states={number: pending[number] for number in shown if number in pending},
-        counts=dict(counts),
-        folds={number: _fold(members, states) for number, members in shown.items() if len(members) > 1},
-        links=_links(shown, entries) if wanted.fold else {},
-        retries={number: retries[number] for number in shown if number in retries},
-    )
+    numbers = list(entries)
+
+    def page_from(start: int, limit: int) -> StepPage:
+        at = bisect_left(numbers, start)
+        remaining = [entries[number][0] for number in numbers[at : at + limit + 1]]
+        page = next(in_parts(remaining[:limit], size_of, PAGE_BYTES, PAGE_STEPS), [])
+        shown = {step.spec.number: entries[step.spec.number] for step in page}
+        return StepPage(
+            steps=tuple(_with_origin(step, by_number, states[step.spec.number]) for step in page),
+            next=remaining[len(page)].spec.number if len(page) < len(remaining) else 0,
+            total=len(by_number),
+            signals=dict(captured.signals.most_common(SIGNAL_NAMES_MAX)),
+            states={number: pending[number] for number in shown if number in pending},
+            counts=dict(counts),
+            folds={number: _fold(members, states) for number, members in shown.items() if len(members) > 1},
+            links=_links(shown, entries) if wanted.fold else {},
+            retries={number: retries[number] for number in shown if number in retries},
+        )
+
+    return page_from
 
 
 def _unused_timeouts(job: Call, steps: Sequence[RecordedStep]) -> set[int]:

@@ -11,7 +11,7 @@ from tiflow.errors import FailedPrecondition
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.retrying_jobs import RetryingJobs
 from tiflow.master.views.jobs import listed_info
-from tiflow.master.views.step_pages import capture, step_page
+from tiflow.master.views.step_pages import StepPager, capture
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions import cancel_and_pause
 from tiflow.sched.actions.data import published
@@ -156,7 +156,7 @@ def test_a_workflow_counts_its_steps_and_shows_the_retrying_step(master: Master)
     master.report(master.running()[1], Code.RAISED, message="smtp is down")
 
     info = shown(master, uid)
-    (step,) = job_steps(step_page(capture(master.state, master[uid]), StepFilter("retrying"), 1, 10)).steps
+    (step,) = job_steps(StepPager().page(capture(master.state, master[uid]), StepFilter("retrying"), 1, 10)).steps
 
     assert counts(info) == "1 of 8 steps ended, 4 running, 1 retrying, 2 waiting"
     assert (info.state, info.retrying.step, info.retrying.task) == ("running", "mail", 2)

@@ -14,7 +14,7 @@ from tiflow.exec.data.results import ResultWriter
 from tiflow.master.admission import admission, starting
 from tiflow.master.translation import steps
 from tiflow.master.translation.outcomes import encode_result
-from tiflow.master.views.step_pages import capture, step_page
+from tiflow.master.views.step_pages import StepPager, capture
 from tiflow.master.workflows import step_requests
 from tiflow.sched.actions.admin.projects import set_project
 from tiflow.sched.actions.archive import delete_job
@@ -101,7 +101,7 @@ def test_a_step_gets_the_code_of_its_workflow_and_the_large_value_of_its_input()
     task = steps.task_spec_of_step(cluster.state, second, TASK)
     assert (task.work.code, [attachment.blob for attachment in task.attachments]) == (b"code", [LARGE])
     assert [step.outcome for step in ask(cluster, second).steps] == [StepOutcome(LARGE)]
-    page = step_page(capture(cluster.state, cluster[workflow.uid]), StepFilter(), 1, 10)
+    page = StepPager().page(capture(cluster.state, cluster[workflow.uid]), StepFilter(), 1, 10)
     assert (page.states, page.counts) == ({2: ("running", 1)}, {"succeeded": 1, "running": 1})
 
 
