@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 from tiflow.base.threads import OnDemandThreads, OwnThread, fail, resolve
 from tiflow.python import running
 from tiflow.python.future import JobFuture
-from tiflow.rpc.api.jobs import WAITED_JOBS_MAX, GetResults, WaitJobs
+from tiflow.rpc.api.jobs import ENDED_JOBS_MAX, WAITED_JOBS_MAX, GetResults, WaitJobs
 from tiflow.rpc.api.request import CallingTask
 from tiflow.rpc.own_task import own_task
 from tiflow.rpc.request_timeouts import Wait
@@ -23,6 +23,8 @@ READ_THREADS = 4
 WAIT_S_MIN, WAIT_S_MAX = 0.02, 0.25
 #: Each of the calls that share a process (`calls_per_worker`) has its own waiter, so these waiters ask less often.
 SHARED_WAIT_S = 0.9
+#: A request costs in proportion to its jobs, so a pause for each pending job lets more of them end before the next.
+PAUSE_S, PAUSE_S_MAX = 0.000_1, 0.05
 
 #: returns the value of an ended job, given its encoded result if known, and `pickles` as in `Job.result`
 Read: TypeAlias = Callable[[bytes | None, bool | None], Any]
@@ -72,9 +74,12 @@ class JobWaiter:
                         ]  # these share a read
                         self._readers.run(partial(resolve, alike, partial(read, results.get(job.uid), pickles)))
                     asked += futures  # some may have been added during the request
+                is_full = len(ended) >= ENDED_JOBS_MAX  # more jobs may have ended
                 for future in asked:
-                    if future.running() or future.done() or not ended:  # a reply may list only some of the ended jobs
+                    if not future.asked.is_set() and (future.running() or future.done() or not is_full):
                         future.asked.set()
+                if ended and not is_full and len(self._waits) > READ_THREADS:
+                    time.sleep(min(PAUSE_S * len(self._waits), PAUSE_S_MAX))
             except Exception as error:  # noqa: BLE001  otherwise the futures would never end
                 fail([future for future in asked if not future.running()], error)
 
