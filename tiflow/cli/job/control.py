@@ -19,7 +19,7 @@ from tiflow.cli.common.output import echo, note, plural, shows_data
 from tiflow.cli.common.several import for_each
 from tiflow.cli.common.tasks import TASK
 from tiflow.cli.job.bulk import change_all, is_bulk, print_errors, print_result
-from tiflow.cli.job.selection import Action, JobSelection, ask, can_ask, read_ids, select, selection_options
+from tiflow.cli.job.selection import AT_ONCE, Action, JobSelection, ask, can_ask, read_ids, select, selection_options
 from tiflow.cli.job.text import input_verdict, verdict
 from tiflow.client.jobs.job import Job
 from tiflow.errors import FailedPrecondition, InvalidArgument, OutcomeUnknown, TiflowError
@@ -28,9 +28,9 @@ from tiflow.rpc.api.jobs import ENDED_JOBS_MAX, FindJobs
 from tiflow.views.bulk import STATES_BY_ACTION, selected_states
 from tiflow.views.records import JobInfo
 
-CANCEL = Action("cancel", STATES_BY_ACTION["cancel"])
-FORCED_CANCEL = Action("cancel", (*CANCEL.states, "canceling"))
-PAUSE = Action("pause", STATES_BY_ACTION["pause"])
+CANCEL = Action("cancel", STATES_BY_ACTION["cancel"], at_once=AT_ONCE)
+FORCED_CANCEL = Action("cancel", (*CANCEL.states, "canceling"), at_once=AT_ONCE)
+PAUSE = Action("pause", STATES_BY_ACTION["pause"], at_once=AT_ONCE)
 RESUME = Action("resume", STATES_BY_ACTION["resume"])
 RETRY = Action("retry", STATES_BY_ACTION["retry"], default_states=("failed",), covers_children=True)
 RUN_NOW = Action("run", STATES_BY_ACTION["run_now"], selected_states("run_now", (), force=False))

@@ -47,6 +47,7 @@ class Action(NamedTuple):
     #: otherwise, a dry run calls this to raise the error that the change would raise
     check: Callable[[JobInfo], None] = lambda job: None
     covers_children: bool = False  #: whether --all leaves out a child workflow if it also selects the child's run
+    at_once: int = 1  #: how many jobs of a long list of ids may be changed side by side
 
 
 class Extent(NamedTuple):
@@ -81,6 +82,7 @@ class JobSelection(NamedTuple):
     is_list: bool  #: whether data is printed as a list
     is_ordered: bool = False  #: whether the jobs must be changed one after another
     code: int = 0  #: the exit code for the jobs that were skipped
+    at_once: int = 1
 
     def with_runs_in_order(self) -> "JobSelection":
         """Return a selection that changes the runs of each schedule in the order of their scheduled times."""
@@ -96,13 +98,16 @@ class JobSelection(NamedTuple):
 
     def apply(self, change: Callable[[Job[Any]], Any], text: Callable[[Any], str], summary: str = "changed") -> int:
         """Call `change` with each job, and print what it returns. Return the exit code."""
+        client = connect()
 
         def change_one(id: str) -> Any:
-            return change(connect().job(id, uid=self.uids[id]))
+            return change(client.job(id, uid=self.uids[id]))
 
         if len(self.uids) > SHOWN_MAX and all(self.uids.values()) and not self.is_ordered:
             return self._apply_concurrently(change, summary) or self.code
-        return for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list) or self.code
+        at_once = self.at_once if len(self.uids) > SHOWN_MAX else 1
+        code = for_each(self.uids, change_one, lambda value: echo(text(value)), as_list=self.is_list, at_once=at_once)
+        return code or self.code
 
     def _apply_concurrently(self, change: Callable[[Job[Any]], Any], summary: str) -> int:
         """Change many jobs, the oldest first, and print a count instead of a line for each.
@@ -177,7 +182,8 @@ def select(
     if cutoff:
         raise click.UsageError("--cutoff: needs --all, and conflicts with --dry-run, --task and --from")
     if ids:
-        selection = JobSelection(dict.fromkeys(read_ids(ids), 0), ids == ("-",) or len(ids) > 1)
+        is_list = ids == ("-",) or len(ids) > 1
+        selection = JobSelection(dict.fromkeys(read_ids(ids), 0), is_list, at_once=action.at_once)
         if not selection.uids:
             note(f"no ids on stdin; nothing to {action.verb}")
         if dry_run and not action.has_dry_run:
