@@ -60,7 +60,7 @@ def escape(text: str, keep: str = "") -> str:
         char = match[0]
         return char if char in keep else _SHORT.get(char) or f"\\u{ord(char):04x}"
 
-    return _UNSAFE.sub(replace, text)
+    return text if text.isprintable() else _UNSAFE.sub(replace, text)
 
 
 def redact(text: str, url: str = "") -> str:

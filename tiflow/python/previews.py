@@ -539,8 +539,12 @@ def whole_item(parameters: Sequence[str], item: Raw, describe: Callable[[Raw], s
     """Return an item for JSON, masked like its preview. An item that is large, or is no plain value, is described."""
     with suppress(*_DAMAGED):
         value = _decode_small(item)
+        name = parameters[0] if parameters else ""
+        is_simple = type(value) is int or (type(value) is str and _is_harmless(value))
+        if is_simple and not _is_secret_name(name[:TEXT_CHARS_MAX]):
+            return value
         if type(value) is not _Extension:
-            return _WholeWriter(None).convert(value, parameters[0] if parameters else "")
+            return _WholeWriter(None).convert(value, name)
     return describe(item)
 
 

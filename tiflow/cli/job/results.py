@@ -20,7 +20,7 @@ from tiflow.cli.job.records import ResultRecord
 from tiflow.cli.job.task_list import PAGE
 from tiflow.cli.job.text import cell, item_cell
 from tiflow.client.jobs.job import Job
-from tiflow.client.jobs.results import Result
+from tiflow.client.jobs.results import Result, Results
 from tiflow.errors import InvalidArgument, TiflowError
 
 FIRST_EXPLANATION_S, NEXT_EXPLANATION_S = 1.0, 5.0
@@ -196,6 +196,8 @@ def open_results(output: str | None) -> Iterator[IO[bytes] | None]:
 def write_results(file: IO[bytes], results: Iterable[Result]) -> set[str]:
     """Write results as JSON lines, with a warning about the first one that is missing. Return the outcomes."""
     states: set[str] = set()
+    if isinstance(results, Results):
+        results._before_wait = file.flush  # a program that reads from a pipe gets each result immediately
     results = iter(results)
     first = list(islice(results, 1))
     if file is not sys.stdout.buffer:
@@ -206,9 +208,9 @@ def write_results(file: IO[bytes], results: Iterable[Result]) -> set[str]:
         if line.count(b"null") > (result.item is None) and result.value is not None:
             line = json_line(_with_named_floats(result))
         file.write(line)
-        if file is sys.stdout.buffer:
-            file.flush()  # a program that reads from a pipe gets each result immediately
         if _outcome(result) == "failed" and "failed" not in states:
+            file.flush()
             echo(f"warning: results are missing; first: task {result.index}: {result.error}", err=True)
         states.add(_outcome(result))
+    file.flush()
     return states

@@ -423,6 +423,7 @@ class Results(Generic[T]):
         self._items = items
         self._pending: Pending | None = None  #: what a coroutine waits for; it outlasts a canceled wait
         self._turn: asyncio.Lock | None = None  #: lets coroutines share the iterator
+        self._before_wait: Callable[[], object] = lambda: None  #: `__next__` calls it before it may block
 
     def __iter__(self) -> Self:
         return self
@@ -432,6 +433,7 @@ class Results(Generic[T]):
         for item in self._items:
             if not isinstance(item, Pending):
                 return item
+            self._before_wait()
         raise StopIteration
 
     def close(self) -> None:
