@@ -8,6 +8,7 @@ from tiflow.master.views.problems import has_signature
 from tiflow.sched.actions.lookup import options_of
 from tiflow.sched.state.calls import Call
 from tiflow.sched.state.state import State
+from tiflow.spec.names import bare
 from tiflow.views.job_filter import Candidate, JobFilter
 from tiflow.views.records import JobInfo
 
@@ -18,8 +19,11 @@ class JobMatcher:
     def __init__(self, wanted: JobFilter) -> None:
         self._wanted = wanted
         self._matches = replace(wanted, state=()).matcher()
+        self._id_part = bare(wanted.q)
 
     def matches(self, state: State, job: Call) -> bool:
+        if self._id_part not in job.request.id:  # a search by id has no index, so it visits each job
+            return False
         task = payloads.task_spec_of(state, job)
         labels = dict(options_of(state, job).labels)
         candidate = Candidate(

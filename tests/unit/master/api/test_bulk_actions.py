@@ -1,7 +1,7 @@
 """Bulk actions on the jobs in the state, with events between their slices."""
 
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +11,7 @@ from tiflow.errors import InvalidArgument, NotLeader, PermissionDenied
 from tiflow.master.api.bulk import search, service
 from tiflow.master.api.job_list import list_jobs
 from tiflow.master.api.jobs import JobService
+from tiflow.master.views import job_matcher
 from tiflow.rpc.api.bulk import BulkSignal
 from tiflow.rpc.api.jobs import ListJobs
 from tiflow.sched.actions import cancel_and_pause, jobs
@@ -238,3 +239,15 @@ async def test_snoozed_jobs_are_listed_and_changed_without_other_running_jobs(ma
     assert await master.finish(await master.begin("cancel", JobFilter(state=("snoozed",)))) == "snoozed"
     with pytest.raises(InvalidArgument, match="cannot retry such jobs"):
         await master.begin("retry", JobFilter(state=("snoozed",)))
+
+
+@pytest.mark.parametrize("text", ["order-7", "default:order-7"])
+async def test_a_search_examines_only_the_jobs_whose_ids_fit(master: Master, text: str):
+    for number in range(30):
+        master.start(id=f"order-{number}")
+
+    with patch.object(job_matcher, "Candidate", wraps=job_matcher.Candidate) as examined:
+        page = await list_jobs(master.context, ListJobs(filter=JobFilter(q=text)))
+
+    assert [job.id for job in page.jobs] == ["order-7"]
+    assert examined.call_count == 1
