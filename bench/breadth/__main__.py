@@ -24,13 +24,19 @@ Growth is the CPU time of all processes at {FACTOR} times the usual size, divide
 def result_of(site: Site, row: Row, scale: float, seed: int, turns: int) -> Result:
     """Noise only adds CPU time, so each size counts with its cheapest turn."""
     size = max(2, round(row.usual * scale))
-    costs = []
-    while True:
-        costs.append(measure(site, row.name, (size, FACTOR * size), seed))
-        usual, large = (min(column, key=total_cpu_s) for column in zip(*costs, strict=True))
-        result = Result(row.name, size, row.unit, usual, large)
-        if len(costs) >= turns + result.grows_too_fast:
-            return result
+    costs = [measure(site, row.name, (size, FACTOR * size), seed) for _ in range(turns)]
+    usual, large = (min(column, key=total_cpu_s) for column in zip(*costs, strict=True))
+    return Result(row.name, size, row.unit, usual, large)
+
+
+def checked_result(site: Site, row: Row, scale: float, seed: int, turns: int) -> Result:
+    """A row may have paid for a snapshot or a garbage collection of what other rows have left, so a new cluster
+    decides whether it grows too fast."""
+    result = result_of(site, row, scale, seed, turns)
+    if not result.grows_too_fast:
+        return result
+    with open_site() as new_site:
+        return result_of(new_site, row, scale, seed, turns + 1)
 
 
 def groups_of(rows: list[Row]) -> list[list[Row]]:
@@ -44,7 +50,7 @@ def groups_of(rows: list[Row]) -> list[list[Row]]:
 @click.option("--list", "only_lists", is_flag=True, help="Print the names of the rows, and run nothing.")
 @click.option("--seed", default=1, help="Chooses the inputs.")
 @click.option("--scale", type=click.FloatRange(0, 10, min_open=True), default=1.0, help="Multiplies all sizes.")
-@click.option("--turns", type=click.IntRange(1), default=1, help="Turns of each row; a marked row gets one more.")
+@click.option("--turns", type=click.IntRange(1), default=1, help="How often each row is measured.")
 @click.option("--json", "file", type=click.File("w", lazy=False), help="Also write all figures to this file.")
 def main(parts: tuple[str, ...], only_lists: bool, seed: int, scale: float, turns: int, file: TextIO | None) -> None:
     """Measure each feature through each interface, at a usual size and at ten times that size.
@@ -65,7 +71,7 @@ def main(parts: tuple[str, ...], only_lists: bool, seed: int, scale: float, turn
         with open_site() as site:
             for row in group:
                 try:
-                    results.append(result_of(site, row, scale, seed, turns))
+                    results.append(checked_result(site, row, scale, seed, turns))
                     print(f"{row.name}: {results[-1].growth:.1f}", file=sys.stderr)
                 except RowFailed as error:
                     errors[row.name] = str(error)

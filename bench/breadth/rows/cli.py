@@ -66,7 +66,7 @@ def get_steps(trial: Trial) -> None:
     assert "echo" in output.read_text()
 
 
-@row(100, "items")
+@row(50, "items")
 def logs_of_silent_map(trial: Trial) -> None:
     wanted = trial.random.choice(trial.words)
     job = trial.ended_map("print_if", wanted=wanted)

@@ -41,7 +41,7 @@ def overview_and_jobs(trial: Trial) -> None:
     assert page["jobs"][0]["id"] in {job.id for job in jobs}
 
 
-@row(200, "jobs")
+@row(500, "jobs", alone=True)
 def search(trial: Trial) -> None:
     wanted = trial.random.choice(trial.waiting_jobs()).id
     hits, page = show(trial, f"search?q={wanted}", f"jobs?page_size=50&q={wanted}")
