@@ -159,8 +159,8 @@ def deploy(trial: Trial) -> None:
 
 @row(5, "MB", alone=True)
 def verify_backup(trial: Trial) -> None:
-    for _ in range(trial.size):
-        trial.function("length", delay="1d").start(trial.random.randbytes(1_000_000))
+    # Arguments of this size are part of the state, whereas larger ones would be streamed as blobs.
+    trial.function("length", delay="1d").start_many(trial.random.randbytes(10_000) for _ in range(100 * trial.size))
     trial.cli("cluster", "backup", trial.directory / "backup")
     with trial.timed():
         output = trial.cli("cluster", "backup", "--verify", trial.directory / "backup", "--json")

@@ -30,7 +30,7 @@ def gather_async(trial: Trial) -> None:
     assert run(trial, "gather_async") == trial.words
 
 
-@row(200, "steps")
+@row(400, "steps")
 def wait_loop(trial: Trial) -> None:
     assert run(trial, "wait_loop") == sorted(trial.words)
 
