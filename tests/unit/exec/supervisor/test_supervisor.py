@@ -111,19 +111,19 @@ def open_files() -> set[tuple[str, str]]:
     return files
 
 
-def test_the_descriptors_of_the_next_message_are_not_open_while_a_worker_is_forked():
+def test_the_descriptors_of_the_next_message_are_not_open_while_a_worker_is_forked(tmp_path):
     """A project chooses the size of its commands, and thus where a read ends. Linux joins the rest of a message with
     the next message, whose descriptors may hold the secrets of another project."""
     for size in range(101_000, 103_000, 20):
         agent_end, supervisor_end = socket.socketpair()
-        with agent_end, supervisor_end, open(os.devnull, "rb") as file:
+        with agent_end, supervisor_end, open(tmp_path / "secrets", "wb") as file:
             for message in (command(argv=["x" * size]), STARTS["worker"], command(has_secrets=True)):
                 socket.send_fds(agent_end, [protocol.frame(message, 1)], [file.fileno()])
             files = open_files()
 
             for _, (fd,) in protocol.FrameReader(supervisor_end).read():
                 os.close(fd)
-                assert not open_files() - files
+                assert file.name not in dict(open_files() - files).values()  # other threads open files too
 
 
 def test_the_reaper_is_forked_before_any_library_is_loaded():

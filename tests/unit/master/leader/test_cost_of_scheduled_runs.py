@@ -87,7 +87,7 @@ async def test_a_run_without_items_has_a_warning():
 async def test_a_run_fails_when_the_items_are_too_large_for_a_job():
     notes = await Stage("x" * (5 << 20)).fire({Project("red"): 1})
 
-    assert "failed: items: must have at most 4194304 bytes" in notes["red:s0"]
+    assert "a schedule can read at most 4 MiB of items" in notes["red:s0"]
 
 
 async def test_few_runs_read_their_items_at_once_and_all_start():
