@@ -30,6 +30,8 @@ FAILURES: dict[str, list[Failure]] = {
             {"may_be_async": False},
         ),
         Failure(184592327656, "a retried workflow failed at a timeout that it had handled before", "replayed"),
+        Failure(244863513444, "the model forbade refusing a used key to other arguments", "retries"),
+        Failure(476608014104, "the model forbade deleting a skipped step with its input", "retries"),
     ],
     "raft": [
         Failure(2000002278, "slow followers waited for a leader that had resigned and had room again"),

@@ -57,6 +57,7 @@ class KnownJob(Struct):
     tasks: set[tuple[int, int]] = set()  #: the step and the attempt of each task that had an effect, in any round
     timed_out: int = 0  #: the last step whose timeout in the workflow's process has reached the leader
     is_retried: bool = False  #: whether the steps that a retry deletes are yet to be checked
+    was_retried: bool = False
     rewind: Rewind | None = None  #: what a user has asked the next retry to repeat
     names: dict[int, str] = {}  #: by step: the name of its effect
     strays: bool = False  #: whether its replays differ from now on
@@ -240,6 +241,8 @@ class Model:
         self.require(not process.has_strayed, "a replay that differs is not reported", process)
         is_passed_on = any(step.outcome.error == error for step in self.jobs[process.uid].ended.values())
         is_expected = not error or is_passed_on or any(one in error for one in _EXPECTED)
+        if "had this idempotency key before the retry" in error:  # each call passes what its function has seen
+            is_expected = is_passed_on or self.jobs[process.uid].was_retried
         self.require(is_expected, "an unexpected error", process, error)
 
     # ---- what the state records
@@ -390,7 +393,7 @@ class Model:
         """A job was continued. Only failures are repeated: none on which a step depends, and all that came late."""
         if known.rewind is not None:
             self._repeat_from(known, steps, known.rewind.from_step, known.rewind.child_step)
-        known.is_retried, known.rewind = False, None
+        known.is_retried, known.was_retried, known.rewind = False, True, None
         gone = {number: step for number, step in known.ended.items() if steps.get(number) != step}
         has_raised = any(step.spec.kind == END for step in gone.values())
         for number, step in list(known.ended.items()):
@@ -403,7 +406,10 @@ class Model:
             elif number in gone:
                 was_stopped = step.outcome == JOB_CANCELED or step.spec.kind == END
                 was_stopped |= step.outcome.is_failed_cleanup or (step.is_abandoned and bool(step.outcome.error))
-                self.require(was_stopped or (has_raised and step.outcome.error), "a retry repeats this", step)
+                # a skipped step has never run, and cannot stay without the steps that it needs
+                lost_input = step.outcome.cause and not all(one in steps for one in step.spec.needs)
+                may_repeat = was_stopped or lost_input or (has_raised and step.outcome.error)
+                self.require(may_repeat, "a retry repeats this", step)
                 self.counts["failures repeated"] += step.spec.kind != END
                 del known.ended[number]
             elif step.outcome.error and not step.outcome.is_canceled and step.spec.kind in (CALL, JOB):
