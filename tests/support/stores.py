@@ -1,5 +1,6 @@
 """What the processes of a cluster have in their stores of blobs."""
 
+import os
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -34,3 +35,9 @@ def use_only_relays(client: Client) -> None:
     """Let a client behave as if it could reach only the masters."""
     silent_probe = SimpleNamespace(finds=lambda uid, within_s: False)
     client.services.executors._router._probe = lambda target, ticket: silent_probe  # type: ignore[assignment,method-assign,return-value]
+
+
+def blobs(cluster: Cluster, name: str) -> list[Path]:
+    """Return the blobs anywhere in a data directory. Unlike `Path.glob`, this allows directories to vanish."""
+    found = (Path(parent, one) for parent, _, names in os.walk(cluster.data_dir(name)) for one in names)
+    return [path for path in found if path.parents[1].name == "blobs"]

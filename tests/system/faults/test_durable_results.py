@@ -10,6 +10,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 import tiflow
+from tests.support import stores
 from tests.support.calls import start_command, start_map, steps_of
 from tests.support.cluster import EARLY, SLOWDOWN, Cluster, eventually, leader_overview
 from tests.support.volumes import MIB, PowerCut, small_disks
@@ -52,7 +53,7 @@ def sizes_in(runs: Path) -> list[int]:
 
 
 def blobs_of(cluster: Cluster, *names: str) -> list[Path]:
-    return [path for name in names for path in cluster.data_dir(name).glob("**/blobs/*/*")]
+    return [path for name in names for path in stores.blobs(cluster, name)]
 
 
 def test_results_survive_a_power_cut_and_then_their_executor(

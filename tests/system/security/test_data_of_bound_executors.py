@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import stores
 from tests.support.calls import start, start_command, start_map
 from tests.support.cluster import Cluster, eventually
 from tests.system.faults.blobs import LONG_S, lose
@@ -34,7 +35,7 @@ def join(cluster: Cluster, name: str, project: str, *options: str) -> None:
 
 
 def projects_on(cluster: Cluster, name: str) -> set[str]:
-    return {path.parent.name.partition(".")[0] for path in cluster.data_dir(name).glob("**/blobs/*/*")}
+    return {path.parent.name.partition(".")[0] for path in stores.blobs(cluster, name)}
 
 
 def test_each_project_stays_on_its_executor_and_survives_its_loss(cluster: Cluster):

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import tiflow
+from tests.support import stores
 from tests.support.apps import write_app
 from tests.support.calls import start_command, start_map
 from tests.support.cluster import Cluster, eventually, leader_overview
@@ -89,7 +90,7 @@ def named(report: dict[str, Any], key: str = "missing") -> set[str]:
 
 
 def blob_files(cluster: Cluster, name: str) -> list[Path]:
-    return list(cluster.data_dir(name).glob("**/blobs/*/" + "?" * 64))
+    return [path for path in stores.blobs(cluster, name) if len(path.name) == 64]
 
 
 def test_every_job_finishes_with_the_same_keys_after_all_machines_are_destroyed(
