@@ -32,6 +32,7 @@ FAILURES: dict[str, list[Failure]] = {
         Failure(184592327656, "a retried workflow failed at a timeout that it had handled before", "replayed"),
         Failure(244863513444, "the model forbade refusing a used key to other arguments", "retries"),
         Failure(476608014104, "the model forbade deleting a skipped step with its input", "retries"),
+        Failure(646797155858, "the mock of the model in a check of an upgrade could not count"),
     ],
     "raft": [
         Failure(2000002278, "slow followers waited for a leader that had resigned and had room again"),

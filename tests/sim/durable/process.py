@@ -3,6 +3,7 @@
 import asyncio
 import os
 import sys
+from collections import Counter
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, Never
 from unittest.mock import Mock
@@ -75,7 +76,9 @@ class Process:
         self.values, self.is_check = model.values, bool(spec.work.checks)
         if spec.work.checks:  # it may read steps while a retry changes them, so only an effect is a violation
             self.uid = spec.work.checks.uid
-            self.model = Mock(jobs=model.jobs, effect=lambda *_: model.violate("a check has run a step"))
+            self.model = Mock(
+                jobs=model.jobs, counts=Counter(), effect=lambda *_: model.violate("a check has run a step")
+            )
         job = model.jobs[self.uid]
         self.strays, self.observations = job.strays, job.observations
         self.position = 0  #: in `observations`
