@@ -95,7 +95,7 @@ def log_holder(task: TaskInfo | None, attempt: int) -> str:
 
 
 def is_silent(task: TaskInfo | None, attempt: int) -> bool:
-    """Whether an attempt (0: the latest one) is known to have no output, so that nobody need be asked for it."""
+    """Whether an attempt (0: the latest one) is known to have no output, so that no executor has to be asked."""
     return task is not None and task.is_silent and attempt in (0, task.attempt)
 
 
