@@ -12,6 +12,7 @@ copyright = "the tiflow authors"
 
 extensions = ["myst_parser", "sphinx_copybutton"]
 root_doc = "index"
+exclude_patterns = ["contributing"]  # the site is for users
 myst_heading_anchors = 4
 
 html_theme = "furo"
@@ -36,7 +37,7 @@ copybutton_selector = "div:not(.highlight-diff) > div.highlight > pre"
 
 
 def _prepare_page(app: object, name: str, source: list[str]) -> None:
-    """Build the sidebar from the index pages, remove the links that leave the site, and limit the search."""
+    """Build the sidebar from the index pages, and remove the links that leave the site."""
 
     def keep_inside(link: re.Match[str]) -> str:
         target = posixpath.normpath(posixpath.join(posixpath.dirname(name), link[2]))
@@ -51,10 +52,8 @@ def _prepare_page(app: object, name: str, source: list[str]) -> None:
             if pages:
                 text += _toctree(pages, f":caption: {title}")
         text = f"---\nhide-toc: true\n---\n{text}"
-    if name in ("reference/api/README", "contributing/decisions/README"):
+    if name == "reference/api/README":
         text += _toctree(re.findall(r"\]\(([\w-]+)\.md\)", text))
-    if name.startswith("contributing/"):  # users who search should find the guides, and not the decision records
-        text = f"---\nno-search: true\n---\n{text}"
     source[0] = text
 
 

@@ -1,5 +1,7 @@
 """tiflow: a highly available distributed task scheduler.
 
+`README.md`, beside this file, explains on one page what most programs need.
+
 The public API consists of the names in `__all__`, the errors in `tiflow.errors`, the records in `tiflow.types`,
 `tiflow.testing`, `tiflow.django`, `tiflow.sqlalchemy`, `tiflow.opentelemetry`, `tiflow.pydantic_ai` and
 `tiflow.joblib`. Everything else may change in any release.

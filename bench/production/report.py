@@ -84,10 +84,7 @@ CONSTANT_ROWS = ("burst_per_s", "steady_p50_ms", "steady_p99_ms", "steady_begin_
 #: Keep a row even if another system wins it.
 README_ROWS = {
     "steady_p50_ms": f"Starting a task, at {STEADY_PER_S}/s (median, ms)",
-    "steady_p99_ms": f"Starting a task, at {STEADY_PER_S}/s (p99, ms)",
-    "steady_begin_p50_ms": f"Until the task runs, at {STEADY_PER_S}/s (median, ms)",
     "steady_cpu_ms": f"CPU per task, at {STEADY_PER_S}/s (ms)",
-    "failover_tasks_s": "Pause of tasks when the leader dies (s)",
     "flood_p50_ms": "Short task behind many long tasks (median, ms)",
     "slot_mib": "Memory per worker, large app (MiB)",
 }

@@ -25,7 +25,7 @@ def name_of(page: Path) -> str:
 
 def with_tier(page: Path) -> object:
     """Each page starts a cluster, so only the README and the tutorials run in every build."""
-    is_read_first = page in TUTORIALS or page.name == "README.md"
+    is_read_first = page in TUTORIALS or page.name in ("README.md", "one-page.md")
     return pytest.param(page, marks=pytest.mark.tier(2 if is_read_first else 3), id=name_of(page))
 
 

@@ -40,6 +40,10 @@ def test_the_site_builds_without_broken_links_and_loads_nothing_from_other_hosts
     assert "start_map" in (tmp_path / "searchindex.js").read_text()
     open_groups = re.findall(r"<details open><summary>([^<]+)", (tmp_path / "start/install.html").read_text())
     assert open_groups == ["Get started"]
+    assert not (tmp_path / "contributing").exists()
+    links = re.findall(r"\]\((\S+)\)", (tmp_path / "llms.txt").read_text())
+    assert "one-page" in "".join(links[:2])
+    assert [link for link in links if not (tmp_path / link).is_file()] == []
     if PROGRAM:
         check_search(tmp_path)
 
@@ -60,4 +64,3 @@ def check_search(site: Path) -> None:
             expect(page.locator(".search-summary")).to_contain_text("Search finished")
             hits = [str(link.get_attribute("href")) for link in page.locator("ul.search > li > a").all()]
             assert hits[0].startswith(expected), word
-            assert not [hit for hit in hits if hit.startswith("contributing/")]

@@ -10,6 +10,7 @@ from tiflow.spec.options import BatchOptions, Options
 
 DOCS = Path(__file__).parents[3] / "docs"
 REFERENCE = DOCS / "reference"
+PACKAGED_PAGE = DOCS.parent / "tiflow/README.md"
 README = (DOCS.parent / "README.md").read_text()
 PAGES = {path: path.read_text() for path in DOCS.rglob("*.md")}
 
@@ -18,7 +19,8 @@ def test_the_generated_pages_are_up_to_date(tmp_path: Path):
     subprocess.run([sys.executable, DOCS / "generate.py", tmp_path], check=True)
 
     committed = {path: text for path, text in PAGES.items() if text.startswith("<!-- Generated")}
-    generated = {REFERENCE / path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.md")}
+    committed[PACKAGED_PAGE] = PACKAGED_PAGE.read_text()
+    generated = {DOCS.parent / path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.md")}
     assert committed == generated, "run `make docs`"
 
 
@@ -63,7 +65,17 @@ def table_after(marker: str, page: str) -> list[list[str]]:
 
 def test_the_index_lists_every_page():
     listed = set()
-    for index in (DOCS / "index.md", REFERENCE / "api/README.md", DOCS / "contributing/decisions/README.md"):
+    roots = {DOCS / "index.md", DOCS / "contributing/README.md"}
+    for index in (*roots, REFERENCE / "api/README.md", DOCS / "contributing/decisions/README.md"):
         listed |= {index.parent / link for link in re.findall(r"\]\((\S+\.md)\)", PAGES[index])}
 
-    assert set(PAGES) - listed == {DOCS / "index.md"}
+    assert set(PAGES) - listed == roots
+
+
+def test_the_navigation_of_users_has_no_page_for_contributors():
+    assert "contributing/" not in PAGES[DOCS / "index.md"]
+
+
+def test_the_first_pages_stay_short():
+    assert len(README.split()) < 1_000
+    assert len(PAGES[DOCS / "one-page.md"].split()) <= 1_500
