@@ -116,6 +116,10 @@ BASE = docker.io/library/python:3.15-slim
 release: dev-setup  ## Build and sign a release in dist/: KEY=FILE [IMAGE=NAME]
 	@$(PY) scripts/release.py --key "$(KEY)" --image "$(IMAGE)" --base "$(BASE)"
 
+.PHONY: publish
+publish: release  ## Build a release, and upload its Python packages to PyPI: KEY=FILE
+	$(PY) -m twine upload --skip-existing dist/*.whl "dist/tiflow-$$(bin/tiflow --version).tar.gz"
+
 # ---- rarely needed; CONTRIBUTING.md describes them
 
 # Generate the gRPC code from the .proto files. Generated code needs libraries that are at least as new as its

@@ -10,14 +10,15 @@ project = "tiflow"
 release = tiflow.__version__
 copyright = "the tiflow authors"
 
-extensions = ["myst_parser", "sphinx_copybutton"]
+extensions = ["myst_parser", "sphinx_copybutton", "sphinx_llms_txt"]
 root_doc = "index"
 exclude_patterns = ["contributing"]  # the site is for users
 myst_heading_anchors = 4
 
 html_theme = "furo"
 html_title = f"tiflow {release}"
-html_copy_source = False
+html_show_sourcelink = False
+html_sourcelink_suffix = ""
 html_show_sphinx = False
 html_favicon = "../tiflow/web/static/icon.svg"
 html_static_path = ["site.css", html_favicon]
@@ -28,6 +29,11 @@ html_theme_options = {
     "dark_css_variables": {"color-brand-primary": "#8aa8ff", "color-brand-content": "#8aa8ff"},
 }
 pygments_dark_style = "github-dark"
+
+# llms.txt lists the Markdown of each page. Its links are relative, so the site works at any address.
+llms_txt_summary = "Background tasks and durable workflows in Python. Read \"tiflow on one page\" first."
+llms_txt_uri_template = "_sources/{docname}{suffix}"
+llms_txt_full_file = False
 
 # If a block contains prompts, only its commands are copied. A diff cannot be pasted, so it has no button.
 copybutton_prompt_text = "$ "

@@ -168,6 +168,8 @@ def build_packages(release: Release) -> None:
     run(sys.executable, "-m", "hatchling", "build", "--directory", release.out, cwd=release.source)
     client = release.source / "packaging/client"
     run(sys.executable, "-m", "hatchling", "build", "--target=wheel", "--directory", release.out, cwd=client)
+    packages = [*release.out.glob("*.whl"), release.file(".tar.gz")]
+    run(sys.executable, "-m", "twine", "check", "--strict", *packages)
     shutil.copy(release.source / "requirements.lock", release.out)
 
 

@@ -51,8 +51,10 @@ def test_the_locks_are_complete_and_need_no_compiler_with_each_python(lock: str,
 def test_either_distribution_can_be_removed_without_harm_to_the_other(tmp_path: Path):
     call(*PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", tmp_path, REPOSITORY, CLIENT)
     (full,), (small,) = tmp_path.glob("tiflow-*.whl"), tmp_path.glob("tiflow_client-*.whl")
-    for wheel in (full, small):  # nothing imports the migration, so no other test would miss it
+    call(sys.executable, "-m", "twine", "check", "--strict", full, small)
+    for wheel in (full, small):  # nothing imports these files, so no other test would miss them
         with zipfile.ZipFile(wheel) as archive:
+            assert any(name.endswith("tiflow/README.md") for name in archive.namelist())
             assert any(name.endswith("django/outbox/migrations/0001_initial.py") for name in archive.namelist())
     call(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
     python = tmp_path / "venv/bin/python"
