@@ -139,7 +139,8 @@ def _code_of(task: Task[..., Any], own: TaskSpec | None) -> list[object]:
     files = [one.blob.sha256 for one in (own.attachments if own else ()) if one.role in ("pack", "packages")]
     try:
         digest = script_digest(task, imports := set[str]())
-        return [digest, sources_digest(program.packed_modules(path), frozenset(imports), path, program_id), files]
+        packed, packages = program.packed_modules(path), program.editable_packages() | imports
+        return [digest, sources_digest(packed, packages, path, program.editable_root, program_id), files]
     except Exception as error:  # noqa: BLE001  whatever a __reduce__ raises
         raise InvalidArgument(
             f"{task.__name__}: the script has no exact digest ({error}); pass version=1 to tiflow.cached, or move "

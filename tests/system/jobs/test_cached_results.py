@@ -383,3 +383,33 @@ def test_a_script_keeps_its_results_until_its_code_changes(new_cluster, tmp_path
         "102 True 103",
     ]
     assert ids[0] == ids[1]
+
+
+#: The first lines find two packages as `pip install -e` does, without a directory in sys.path.
+WITH_EDITABLE_PACKAGES = """
+import importlib.machinery, sys, tiflow
+
+class Finder:
+    def find_spec(name, path=None, target=None):
+        return importlib.machinery.PathFinder.find_spec(name, [sys.argv[1]]) if name in ("prices", "taxes") else None
+
+sys.meta_path.append(Finder)
+import prices
+
+print(tiflow.cached(prices.price).start().result(60))
+"""
+
+
+def test_an_edit_of_an_editable_package_ends_its_results(new_cluster, tmp_path: Path):
+    cluster, source = new_cluster(masters=1, executors=1, slots=1), tmp_path / "source"
+    source.mkdir()
+
+    def run(price: int, tax: int) -> int:
+        code = f"import tiflow\n@tiflow.task\ndef price():\n    import taxes\n    return {price} + taxes.TAX"
+        (source / "prices.py").write_text(code)
+        (source / "taxes.py").write_text(f"TAX = {tax}")
+        env = os.environ | cluster.client_environment() | {"PYTHONDONTWRITEBYTECODE": "1"}
+        argv = [sys.executable, "-P", "-c", WITH_EDITABLE_PACKAGES, source]
+        return int(subprocess.check_output(argv, cwd=tmp_path, env=env, text=True))
+
+    assert [run(1, 0), run(20, 0), run(20, 300)] == [1, 20, 320]

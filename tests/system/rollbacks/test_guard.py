@@ -349,3 +349,46 @@ def test_a_version_that_no_executor_can_load_is_withdrawn(new_shop, tmp_path: Pa
 
     assert (done.guard.result, shop.client.apps.get("shop").version) == ("rolled-back", shop.good)
     assert "no executor can load" in done.guard.reason
+
+
+def test_a_function_whose_calls_cannot_start_is_broken(new_shop):
+    _, shop = new_shop()
+    source = "\n@tiflow.task({})\ndef pay(): ...\n@tiflow.workflow\ndef checkout(): pay()"
+    shop.good = shop.client.apps.deploy(shop.edition("good", source.format(""))).version
+    with shop.traffic("pay"):
+        done = shop.client.apps.deploy(shop.edition("good", source.format('packages="/missing"')), guard="2m")
+
+    assert (done.guard.result, done.guard.broken) == ("rolled-back", ("pay",))
+    shop.settle()
+    shop.client.apps.rollback("shop", done.version)
+    calls, failed = shop.counts("pay", done.version)
+    shop.start("checkout").wait(LONG_S)
+    assert shop.counts("pay", done.version) == (calls + 1, failed + 1)
+
+
+def test_a_version_whose_calls_begin_to_hang_has_not_passed(new_shop):
+    _, shop = new_shop()
+    source = "\nimport time\n@tiflow.task\ndef waits(seconds=0): time.sleep(seconds)"
+    shop.good = shop.client.apps.deploy(shop.edition("good", source)).version
+    with shop.traffic("mail", "waits"):
+        pass
+    with shop.traffic("mail"), ThreadPoolExecutor(1) as threads:
+        guarded = threads.submit(shop.client.apps.deploy, shop.edition("next", source), guard=10)
+        eventually(lambda: shop.client.apps.get("shop").version != shop.good, LONG_S)
+        for seconds in (0, 600, 600):
+            shop.start("waits", seconds)
+        guard = guarded.result(LONG_S).guard
+
+    assert (guard.result, "too few calls" in guard.reason) == ("undecided", True), guard
+
+
+@pytest.mark.parametrize("insecure", [False, True])
+def test_a_job_that_has_started_another_is_known_by_any_id_and_without_tokens(new_cluster, tmp_path, insecure):
+    client = new_cluster(masters=1, executors=1, slots=2, insecure=insecure).client()
+    source = "@tiflow.task\ndef mail(): ...\n@tiflow.task\ndef order(): return mail.start().id"
+    client.apps.deploy(write_app(tmp_path / "app", source))
+
+    order = client.function("shop/order").options(id="x" * 128).start()
+
+    assert client.job(order.result(LONG_S)).info().started_by == f"job/{order.id}"
+    assert order.info().has_started_work

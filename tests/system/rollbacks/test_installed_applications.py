@@ -180,6 +180,19 @@ def test_an_upgrade_with_pip_is_a_new_version_and_a_rollback_does_not_pretend(cl
     assert (deploy("env").version, release()) == (first.version, 1)
 
 
+def test_an_upgrade_of_a_library_in_an_existing_environment_is_a_new_version(cluster: Cluster, tmp_path: Path):
+    client, code = cluster.client(), "import edms.tasks\n@tiflow.task\ndef release(): return edms.tasks.release()"
+    app = write_app(tmp_path / "app", code, app="uses-edms", settings=f'packages = "{tmp_path / "env"}"')
+
+    def deployed_release(release: int) -> int:
+        install(tmp_path / "env", release)
+        client.apps.deploy(app)
+        return tiflow.cached(client.function("uses-edms/release")).start().result(LONG_S)
+
+    assert [deployed_release(1), deployed_release(2)] == [1, 2]
+    assert client.apps.rollback("uses-edms").version, "the app's own code returns, so this is not refused"
+
+
 @pytest.mark.parametrize(
     ("file", "module", "settings"),
     [("src/own.py", "src.own", ""), ("backend/own/tasks.py", "own.tasks", 'env.PYTHONPATH = "backend"')],

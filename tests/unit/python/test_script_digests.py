@@ -13,6 +13,8 @@ import abc, functools
 RATES = {"eur": 1}
 
 class Fee(abc.ABC):
+    "Add at most 7 percent."
+
     base: int = 2
 
     @staticmethod
@@ -33,7 +35,7 @@ def price(amount):
 """
 
 
-@pytest.mark.parametrize("number", "123456")
+@pytest.mark.parametrize("number", "1234567")
 def test_the_digest_of_a_script_changes_only_with_its_code_and_data(monkeypatch, number: str):
     def digest(source: str) -> bytes:
         monkeypatch.setitem(sys.modules, "__main__", main := ModuleType("__main__"))

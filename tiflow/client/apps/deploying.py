@@ -56,7 +56,9 @@ def deploy(
         version = code.ship_code(app, sources, upload)
         upload.flush()  # even if the version is current, because its files may have been lost with their machines
         format = call(GetOverview()).format or 0
-        if format >= 5 and (installed := code.installed_modules(app, sources, version.code)):
+        installed = code.installed_modules(app, sources, version.code)
+        is_prebuilt = version.code.packages is not None and version.code.packages.prebuilt and not version.code.image
+        if format >= 5 and (installed or is_prebuilt):
             version = replace(version, installed_modules=installed)
             job = installed_code_job(app.name, project, version, timeout_ms)
             version = code.with_installed(

@@ -127,8 +127,12 @@ class _Guard:
 
     def new_version(self, watch_s: float) -> GuardResult:
         """Watch the new version. The result "rolled-back" only asks for the rollback."""
+        halfway_s = time.monotonic() + watch_s / 2
+        halfway: _Counts = {}
         for health, counts in self._looks(self._done.version, self._start, watch_s):
             self._new = counts
+            if not halfway or time.monotonic() < halfway_s:
+                halfway = counts
             if health.revision != self._revision:
                 return _OVERTAKEN
             if health.load_error:
@@ -141,10 +145,8 @@ class _Guard:
         calls = sum(self._new[function].calls for function in self._old)
         if suspects := self._suspects():
             reason = f"too few calls to judge, although {self._in_words(suspects)}"
-        elif stuck := [self._titles[one] for one in self._old if self._new[one].running and not self._new[one].calls]:
-            reason = (
-                f"too few calls to judge: calls of {', '.join(stuck[:_NAMES_MAX])} have begun, but none has ended"
-            )
+        elif stuck := [self._titles[one] for one in self._old if _may_hang(halfway[one], self._new[one])]:
+            reason = f"too few calls to judge: calls of {', '.join(stuck[:_NAMES_MAX])} have begun, but do not end"
         elif calls < CALLS_MIN:
             reason = f"too few calls to judge: only {calls} could be compared with the previous version"
         else:
@@ -196,6 +198,11 @@ class _Guard:
 def _since(now: FirstAttempts, before: FirstAttempts | None) -> FirstAttempts:
     calls, failed = (now.calls - before.calls, now.failed - before.failed) if before else (now.calls, now.failed)
     return FirstAttempts(max(0, calls, failed), max(0, failed), now.running)
+
+
+def _may_hang(halfway: FirstAttempts, now: FirstAttempts) -> bool:
+    """Whether most calls are still running, or calls run but none has ended in the second half of the watch."""
+    return now.running > now.calls or bool(halfway.running and now.running and now.calls == halfway.calls)
 
 
 def _rate(counts: FirstAttempts) -> float:

@@ -12,6 +12,8 @@ import sysconfig
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache, lru_cache
+from importlib.util import find_spec
+from pathlib import Path
 
 import tiflow.python
 from tiflow.base import terminal
@@ -82,6 +84,35 @@ def import_path(more: Sequence[str] = ()) -> tuple[str, ...]:
     which may belong to another version of Python.
     """
     return _directories((*sys.path, *more), current_directory(), len(sys.modules))
+
+
+@lru_cache
+def root_of(module_name: str, file: str | None) -> tuple[str, ...]:
+    """Return the directory from which a module was imported. For an editable package, it is not in sys.path."""
+    if not file:
+        return ()
+    depth = module_name.count(".") + (Path(file).name == "__init__.py")
+    return (str(Path(file).absolute().parents[depth]),)
+
+
+def editable_root(package: str) -> tuple[str, ...]:
+    """Return the directory of a package that is imported from elsewhere than `sys.path`, without importing it."""
+    try:
+        spec = find_spec(package)
+    except (ImportError, ValueError):
+        return ()
+    roots = root_of(package, spec.origin) if spec and spec.has_location else ()
+    return tuple(root for root in roots if root not in import_path() and root in import_path(roots))
+
+
+def editable_packages() -> frozenset[str]:
+    """Return the imported packages that have an `editable_root`."""
+    return _editable_packages(len(sys.modules))
+
+
+@lru_cache(maxsize=1)
+def _editable_packages(_module_count: int) -> frozenset[str]:
+    return frozenset(name for name in sys.modules.copy() if "." not in name and editable_root(name))
 
 
 @lru_cache(maxsize=16)

@@ -4,7 +4,6 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from functools import lru_cache
 from itertools import islice, starmap
-from pathlib import Path
 from threading import Event
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -222,16 +221,7 @@ def _reference(
         pickled.warn_of_copies()
         return f"{module_name}:{name}", pickled, program.import_path()
     file = getattr(sys.modules[module_name], "__file__", None)
-    return f"{module_name}:{name}", None, program.import_path(_root_of(module_name, file))
-
-
-@lru_cache
-def _root_of(module_name: str, file: str | None) -> tuple[str, ...]:
-    """Return the directory from which a module was imported. For an editable package, it is not in sys.path."""
-    if not file:
-        return ()
-    depth = module_name.count(".") + (Path(file).name == "__init__.py")
-    return (str(Path(file).absolute().parents[depth]),)
+    return f"{module_name}:{name}", None, program.import_path(program.root_of(module_name, file))
 
 
 def usable_slots(

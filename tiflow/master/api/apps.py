@@ -103,7 +103,7 @@ class AppService:
             older = workflows.total() - workflows[request.version]
             done = Deployment(app.name, request.version, request.version, older_workflows=older, project=app.project)
         else:
-            if admitted.version.installed_digest and admitted.release.token != request.token:
+            if admitted.version.installed_modules and admitted.release.token != request.token:
                 await check_installed_code(self._context, self._jobs, admitted, request.token, caller)
             done = await self._make_current(state, request, admitted, caller)
         return replace(done, withdrawn_workflows=sum(workflows[version] for version in withdrawn))

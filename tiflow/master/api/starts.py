@@ -109,13 +109,15 @@ class _BatchStarter:
         if token.is_of_outbox or caller.principal.role == CALLER:
             token = starting.tied_to_sender(context.state, caller.principal, token)
         while True:
+            starter = context.state.calls.get(request.waiter.job_uid) if request.waiter else None
+            if starter is not None and caller.principal.kind == UNVERIFIED:  # no token names the task
+                caller = replace(caller, principal=replace(caller.principal, name=f"job/{starter.request.id}"))
             try:
                 if type(request) is SubmitJob:
                     admitted, inherits = await admit_spec(request.spec, caller), True
                 else:
                     admitted, inherits = await admit_start_call(context.state, request, caller.name), request.inherits
                 is_data = type(request) is StartCall and request.data_only
-                starter = context.state.calls.get(request.waiter.job_uid) if request.waiter else None
                 admitted = cached_calls.with_key(context.state, admitted, starter, is_data=is_data)
                 if not is_data:
                     admitted = starting.with_author(admitted, authors.author_for(context.state, caller.principal))

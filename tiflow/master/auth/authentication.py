@@ -35,7 +35,6 @@ from tiflow.security.principal import (
     is_within,
 )
 from tiflow.spec import names
-from tiflow.spec.model import BY_CHARS_MAX
 
 QUESTIONS_MAX = 64  #: maximum number of concurrent requests to the leader about unknown tokens
 KNOWN_MAX = 4_096
@@ -219,7 +218,7 @@ class Authenticator:
         role = SUBMITTER
         if _is_stopping(state, call) or not _items_of(state, call, start, stop) & ~lease.canceled:
             role = VIEWER  # a canceled task can last for its grace period, and must not start a successor
-        name = f"job/{location_of(state, call).job.request.id}"[:BY_CHARS_MAX]
+        name = f"job/{location_of(state, call).job.request.id}"
         projects, proof_id, author = (call.request.project,), f"{fence}-{start}-{stop}", author_of(state, call)
         return self.check(Principal(TASK, name, role, projects, TASK, proof_id, task_author=author))
 

@@ -1,7 +1,8 @@
 """Counts the first attempts of deployed functions, and their failures, for each version. See decisions/guard.md.
 
 A statistical test needs independent samples. So the calls of a function within one job count once, by the first that
-ends, and so do a batch and a burst of starts. Only an exception, a crash or a timeout is a failure.
+ends, and so do a batch and a burst of starts. Only an exception, a crash or a timeout is a failure, and so is a call
+that has ended because none of its attempts could start.
 """
 
 from collections import Counter
@@ -10,7 +11,8 @@ from tiflow.master.monitoring.function_stats import FunctionStats
 from tiflow.master.translation import payloads
 from tiflow.master.views.apps.functions import function_of, function_of_step
 from tiflow.sched.actions.workflows.steps import new_step
-from tiflow.sched.state.calls import Call, Code, Event, Kind, PastAttempt
+from tiflow.sched.state.calls import Call, Code, Event, Kind
+from tiflow.sched.state.parts import Step
 from tiflow.sched.state.state import State
 from tiflow.sched.state.table import Change
 from tiflow.spec.deployed.celery_messages import retries_of_job
@@ -37,24 +39,27 @@ class FirstAttemptCounter:
                 continue
             if step.spec.kind == START:
                 self._remember((step.call, ""), _outermost(state, state.calls[step.uid]).uid)
-            elif len(step.attempts) == 1:
-                self._count_call(state, state.calls[step.uid], function_of_step(state, step), step.attempts[0])
+            elif len(step.attempts) == 1 or _has_never_started(step):
+                self._count_call(state, state.calls[step.uid], function_of_step(state, step), step)
         for _, old, call in changes.get("calls", ()):
             if call is None or (old is not None and old.attempts is call.attempts and old.phase is call.phase):
                 continue
             if call.kind is Kind.WORKFLOW:
                 self._count_workflow(state, old, call)
-            elif len(call.attempts) == 1 and call.attempts[0].ended_at_ms == wall_ms and not (old and old.attempts):
-                self._count_call(state, call, function_of(state, call), call.attempts[0])
+            elif (
+                len(call.attempts) == 1 and call.attempts[0].ended_at_ms == wall_ms and not (old and old.attempts)
+            ) or (_has_never_started(call) and not (old and old.outcome)):
+                self._count_call(state, call, function_of(state, call), call)
         for uid, old, new in changes.get("maps", ()):  # the rows of ended items are gone
             if old and new and not (old.succeeded or old.failed) and (new.succeeded or new.failed):
                 job = state.calls[uid]
                 if "/" in job.request.function and self._is_first(state, job, job.request.function, new.version):
                     self._stats.add_first_attempt(job.request.function, new.version, wall_ms, 1, not new.succeeded)
 
-    def _count_call(self, state: State, call: Call, function: str, attempt: PastAttempt) -> None:
-        """`call` may also be the workflow of a step."""
-        has_failed, wall_ms, request = attempt.code in _FAILURES, state.clock.wall_ms, call.request
+    def _count_call(self, state: State, call: Call, function: str, tried: Call | Step) -> None:
+        """`call` is `tried` itself, or the workflow of that step."""
+        attempt, wall_ms, request = tried.attempts[0], state.clock.wall_ms, call.request
+        has_failed = attempt.code in _FAILURES or _has_never_started(tried)
         version = attempt.version or _version_of(state, call)
         if not (function and version and (has_failed or attempt.code in _NO_FAILURES)):
             return
@@ -112,6 +117,13 @@ def running_first_attempts(state: State, version: str) -> Counter[str]:
             is_batched = _is_batched(state, function)
             found.add((function, call.lease.seat.executor if is_batched else _outermost(state, call).uid))
     return Counter(function for function, _ in found)
+
+
+def _has_never_started(tried: Call | Step) -> bool:
+    """One such attempt may be the fault of its executor, but not all of them, as when the packages conflict."""
+    if tried.outcome is None or tried.outcome.code is not Code.NOT_STARTED:
+        return False
+    return {attempt.code for attempt in tried.attempts} == {Code.NOT_STARTED}
 
 
 def _is_batched(state: State, function: str) -> bool:

@@ -6,7 +6,7 @@ import io
 import pickle
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import is_dataclass
 from hashlib import sha256
 from itertools import chain
@@ -32,14 +32,20 @@ def script_digest(function: object, imports: set[str] | None = None) -> bytes:
 
 
 @functools.lru_cache(maxsize=16)
-def sources_digest(packed: bytes, imports: frozenset[str], path: tuple[str, ...], _program: str) -> bytes:
-    """Cover the `packed` modules, and the packages in `path` to which they and `imports` lead, also from within
-    functions. It does not matter which of these were imported already."""
+def sources_digest(
+    packed: bytes,
+    imports: frozenset[str],
+    path: tuple[str, ...],
+    editable_root: Callable[[str], tuple[str, ...]],
+    _program: str,
+) -> bytes:
+    """Cover the `packed` modules, and the editable packages and those in `path` to which they and `imports` lead,
+    also from within functions. It does not matter which of these were imported already."""
     sources = dict(unpacked(packed).values())
     names, seen = {name.partition(".")[0] for name in (*imports, *unpacked(packed))} - {""}, set[str]()
     while names:
         seen.add(name := names.pop())
-        for relative, file in _files_of(name, path):
+        for relative, file in _files_of(name, path + editable_root(name)):
             source = sources[relative] = sources.get(relative) or file.read_bytes()
             listed = b" ".join(chain(*_IMPORT.findall(source))).decode()
             names |= set(re.findall(r"\w+", listed)) - seen
@@ -89,7 +95,8 @@ class _Describer(pickle.Pickler):
         self.seen.add(id(obj))
         if kind is not FunctionType:
             hints = repr(annotations_of(obj)) if is_typeddict(obj) or is_dataclass(obj) else ""
-            return obj.__bases__, hints, [pair for pair in sorted(vars(obj).items()) if _defines_behavior(*pair)]
+            members = [pair for pair in sorted(vars(obj).items()) if _defines_behavior(*pair)]
+            return obj.__bases__, hints, _written_docstring(obj), members
         is_own = obj.__globals__.get("__name__") in MAIN_NAMES  # a library's wrapper has copied `__module__`
         names = sorted(obj.__globals__.keys() & _names_in(obj.__code__)) if is_own else []
         cells = [cell.cell_contents for cell in obj.__closure__ or ()]
@@ -101,6 +108,12 @@ class _Describer(pickle.Pickler):
             cells,
             [obj.__globals__[name] for name in names],
         )
+
+
+def _written_docstring(cls: type) -> str:
+    """A docstring may be the prompt of a model. The one that a dataclass generates may contain addresses."""
+    text = cls.__doc__ if isinstance(cls.__doc__, str) else ""
+    return "" if text.startswith(f"{cls.__name__}(") else text
 
 
 def _defines_behavior(name: str, value: object) -> bool:

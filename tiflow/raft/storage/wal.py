@@ -56,8 +56,6 @@ NAME: Final = re.compile(r"journal-(\d{16})\.log")
 
 ENTRY, TRUNCATE, STATE, COMMIT, BASE = 1, 2, 3, 4, 5
 
-#: the contents of a segment, in memory or mapped
-
 #: (command, index, term): an entry in the format of pysyncobj's log
 Entry = tuple[bytes, int, int]
 
@@ -131,7 +129,10 @@ NO_OP: Final = b"\x01"
 
 
 class WalFile:
-    """The segments in a directory. Raises WalDamaged and OSError. Only `write` may run in another thread."""
+    """The segments in a directory. Raises WalDamaged and OSError.
+
+    Only `write` and `fill_ahead` may run in another thread.
+    """
 
     def __init__(self, directory: Path, *, fsync: bool = True, preallocate_bytes: int = PREALLOCATE_BYTES) -> None:
         self.recovered = Recovered()

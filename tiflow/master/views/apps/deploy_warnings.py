@@ -81,12 +81,13 @@ def load_refusal(state: State, sessions: Mapping[str, Session], release: Release
     """Return an executor's error if none of the executors that an app may use can load this version; otherwise ""."""
     selectors = payloads.code_of(release).code.selectors
     suitable = (
-        session
-        for uid, session in sessions.items()
-        if uid in state.executors
-        and fit.unsuitable(state.executors[uid], release.project, CallOptions(selectors=selectors)) is None
+        sessions.get(uid)  # after an election, the executors connect one by one
+        for uid, executor in state.executors.items()
+        if executor.is_alive and fit.unsuitable(executor, release.project, CallOptions(selectors=selectors)) is None
     )
-    errors = [session.load_failures.get((release.app, release.version), "") for session in suitable]
+    errors = [
+        session.load_failures.get((release.app, release.version), "") if session else "" for session in suitable
+    ]
     return errors[0] if errors and all(errors) else ""
 
 

@@ -234,7 +234,7 @@ def _parts(admitted: AdmittedVersion, *, names_files: bool) -> Iterator[tuple[tu
     settings = {
         "env": _Part(", ".join(env), env),
         "secrets": _Part(", ".join(code.secrets), code.secrets),
-        INSTALLED_CODE: _Part(", ".join(version.installed_modules), version.installed_digest),
+        INSTALLED_CODE: _Part(", ".join(version.installed_modules) or "packages", version.installed_digest),
         "image": _Part(code.image, code.image),
         "setup": _Part(code.setup, code.setup),
         "selectors": _Part(", ".join(selector.key for selector in selectors), selectors),
