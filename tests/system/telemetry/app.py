@@ -104,6 +104,11 @@ def echo(value):
     return value
 
 
+@tiflow.task
+def exits():
+    raise SystemExit(0)
+
+
 @tiflow.task(batch_size=2, batch_wait="1h")
 def pair(items):
     return [LookupError() if item == "bad" else item for item in items]

@@ -118,6 +118,12 @@ def test_the_jobs_of_a_script_name_the_trace_of_their_caller(app):
     assert [app.client.job(job.id).info().trace_id for job in jobs] == [f"{9:032x}"] * 3
 
 
+def test_a_task_that_exits_has_a_failed_span(app):
+    job = app.exits.options(headers=traceparent(31)).start()
+
+    assert [span["error"] for span in spans_of(app, job, 1)] == ["SystemExit"]
+
+
 def test_a_canceled_run_has_its_span(app):
     job = app.cleans_up.start()
     app.until_suspended(job)

@@ -62,6 +62,9 @@ class SentCall(Struct):
     is_stalled: bool = False  #: whether it waits for storage space, and so has no time limits
     is_transferring: bool = False  #: see `Stage.TRANSFERRING`
     is_collected: bool = False  #: whether it waits to be part of a batch, and so has no time limits
+    #: Whether a batch has run while the call was on its way to a line. That batch may block the whole process, so
+    #: that the worker cannot say that it has collected the call.
+    is_behind_batch: bool = False
     batch_size: int = 0  #: see `Lease.batch_sizes`; 0 if no crash has limited its batches
     has_begun: bool = False  #: whether the worker has said that its function has begun
     check_at: float = math.inf  #: when to report it as started, or else to see whether its process is still loading
@@ -145,6 +148,7 @@ class SharedProcess:
             call = self.calls[id] = of_lease[id] = SentCall(id, run.assignment, index, now, now)
             if run.batch_sizes:
                 call.batch_size = run.batch_sizes.get(index, 0)
+            call.is_behind_batch = bool(self._batch)
             call.check_at = now + STARTED_AFTER_S
             call.start_clocks(now)
             self._schedule(call)
@@ -176,7 +180,7 @@ class SharedProcess:
         call = self.calls.get(id)
         if call is None or call.has_begun:
             return
-        call.has_begun = True
+        call.has_begun, call.is_behind_batch = True, False
         if call.assignment.spec.limits or call.check_at == math.inf:
             call.check_at = now if call.assignment.spec.limits else now + STARTED_AFTER_S
             self._schedule(call)
@@ -195,6 +199,8 @@ class SharedProcess:
 
     def begin_batch(self, ids: Iterable[int], now: float) -> None:
         self._batch = {id: self.calls[id] for id in ids if id in self.calls}
+        for call in self.calls.values():
+            call.is_behind_batch = not (call.id in self._batch or call.has_begun)
         for call in self._batch.values():
             call.is_collected = False
             if not call.reason:
@@ -321,6 +327,9 @@ class SharedProcess:
                 call.check_at = math.inf
             if call.is_transferring and not call.is_stalled:
                 call.start_clocks(now)
+            if call.is_behind_batch and call.timeout_at <= now and not call.reason:
+                call.is_behind_batch = bool(self._batch)
+                call.start_clocks(now)
         self._note_beats([call for call in due if call.silent_at <= now], read_beats, contact.missed_at(now))
         overdue = [call for call in due if min(call.timeout_at, call.silent_at) <= now]
         actions = self.stop(overdue, "timeout", "timeout", now)
@@ -340,7 +349,7 @@ class SharedProcess:
         """Return until when `call` may keep running, although its process must be killed because another call has
         hung since `hung_at`."""
         at_most_once = call.assignment.spec.at_most_once
-        if call.is_collected or not (self.has_threads or at_most_once):
+        if call.is_collected or (call.is_behind_batch and self._batch) or not (self.has_threads or at_most_once):
             return hung_at
         if at_most_once or call.timeout_at < math.inf:
             return call.kill_at  # infinite until the call is stopped too

@@ -31,11 +31,12 @@ def _blocks(text: str, name: str) -> Iterator[Iterator[dict[str, str]]]:
     text = text[declared.end() :] if declared else text
     try:
         separator = declared[1] if declared else _separator(text)
-        titles, keys = _header(_sample(text, separator))
+        titles, keys = _header(sample := _sample(text, separator))
         reader = _reader(text, separator, strict=True)
         done = next(islice((number for number, row in enumerate(reader, 1) if _is_filled(row)), titles, None))
         *above, header = islice(_reader(text, separator), done)
         _check_titles(text, above, separator)
+        _check_is_no_note(sample, titles, done)
         named = list(filter(None, keys))
         secrets = {column: key for column, key in enumerate(keys) if is_secret_name(key)}
         while block := list(islice(reader, _BLOCK_ROWS)):
@@ -129,6 +130,16 @@ def _check_titles(text: str, above: list[list[str]], separator: str) -> None:
         raise ValueError(
             f"row {bare[-1]} may be a title, or belong to a table of one column; remove the title, or for one "
             f"column, add a first line sep={other}"
+        )
+
+
+def _check_is_no_note(sample: list[list[str]], titles: int, number: int) -> None:
+    """Raise ValueError if the header may be a row of a table of one column, beside which someone has typed a note."""
+    below = [len(row) - row.count("") for row in sample[titles + 1 :]]
+    if titles > 1 and (2 * below.count(1) > len(below) or not below):
+        raise ValueError(
+            f"row {number} may be the header, or a row of a single column with a note beside it; remove the rows "
+            "above the header, or give the column of the note a name in the first row"
         )
 
 

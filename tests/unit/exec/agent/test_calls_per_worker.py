@@ -75,6 +75,37 @@ def test_a_batch_that_begins_later_gets_a_timer_for_its_timeout():
     assert agent.next_tick() == 3
 
 
+@pytest.mark.parametrize("has_threads", [False, True])
+def test_a_batch_that_blocks_its_process_fails_no_call_that_has_arrived_behind_it(has_threads):
+    agent = leased(1)
+    (run,) = agent.assign([calls(1, 1, timeout_ms=3_000)], now=0.0)
+    hanging = call_id(run.number, 0)
+    if has_threads:
+        agent.mark_threads(run.slot)
+    agent.mark_collected(run.slot, hanging)
+    agent.begin_batch(run.slot, [hanging], now=0.0)
+    agent.assign([calls(2, 1, timeout_ms=1_000)], now=0.5)
+
+    assert agent.tick({}, now=2.0) == []
+    assert agent.tick({}, now=3.0) == [Cancel(run.slot, hanging, "timeout")]
+    assert agent.tick({}, now=4.0) == [Kill(run.slot)]
+    agent.shared_worker_died(run.slot, Death("killed"), now=4.1)
+    assert ends(agent) == {1: Cause.HUNG}
+
+
+def test_a_call_that_hangs_before_its_line_times_out_after_the_batch_ahead_of_it():
+    agent = leased(1)
+    (run,) = agent.assign([calls(1, 1)], now=0.0)
+    first = call_id(run.number, 0)
+    agent.mark_collected(run.slot, first)
+    agent.begin_batch(run.slot, [first], now=0.0)
+    (late,) = agent.assign([calls(2, 1, timeout_ms=1_000)], now=0.0)
+    agent.calls_ended(run.slot, [(first, TaskEnd(Cause.SUCCEEDED, 1, results=[b"\xc0"]))], now=0.9)
+
+    assert agent.tick({}, now=1.0) == []
+    assert agent.tick({}, now=2.0) == [Cancel(run.slot, call_id(late.number, 0), "timeout")]
+
+
 def test_a_shutdown_asks_only_for_the_calls_that_have_not_begun():
     agent = leased(1)
     (run,) = agent.assign([calls(1, 2)], now=0.0)
