@@ -31,7 +31,7 @@ html_theme_options = {
 pygments_dark_style = "github-dark"
 
 # llms.txt lists the Markdown of each page. Its links are relative, so the site works at any address.
-llms_txt_summary = "Background tasks and durable workflows in Python. Read \"tiflow on one page\" first."
+llms_txt_summary = 'Background tasks and durable workflows in Python. Read "tiflow on one page" first.'
 llms_txt_uri_template = "_sources/{docname}{suffix}"
 llms_txt_full_file = False
 

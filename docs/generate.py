@@ -48,7 +48,9 @@ def pages() -> dict[str, str]:
 def packaged_page() -> str:
     """Return the one page for both wheels, where coding assistants look. Its links would lead nowhere there."""
     text = (REPOSITORY / "docs/one-page.md").read_text()
-    notice = "<!-- A copy of docs/one-page.md, written by `make docs`. The paths below are in tiflow's repository. -->"
+    notice = (
+        "<!-- A copy of docs/one-page.md, written by `make docs`. The paths below are in tiflow's repository. -->"
+    )
     return f"{notice}\n\n" + re.sub(r"\[([^\]]+)\]\((\S+?)\)", r"\1 (docs/\2)", text)
 
 

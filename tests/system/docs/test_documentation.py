@@ -9,7 +9,8 @@ import click
 import pytest
 
 from tests.support.cluster import REPOSITORY
-from tests.system.docs.reader import Reader, blocks, missing_lines
+from tests.system.docs.reader import NOT_RUN, Reader, blocks, missing_lines
+from tests.system.upgrade.releases import PREVIOUS, extract
 from tiflow.cli.main import cli
 
 DOCS = REPOSITORY / "docs"
@@ -31,8 +32,31 @@ def with_tier(page: Path) -> object:
 
 @pytest.mark.parametrize("page", [with_tier(page) for page in WITH_CODE if page.stem != "one-server"])
 def test_the_examples_of_a_page_work(page: Path, tmp_path: Path):
+    follow(page, tmp_path)
+
+
+@pytest.mark.tier(3)
+def test_the_examples_of_the_previous_release_still_work(tmp_path: Path, subtests: pytest.Subtests):
+    """The test above covers the pages that still have all their old examples."""
+    old = extract(PREVIOUS, tmp_path / "old", ("README.md", "docs"))
+
+    def examples(page: Path) -> set[str]:
+        return {block.text for block in blocks(page) if block.kind not in NOT_RUN} if page.exists() else set()
+
+    for number, page in enumerate(sorted(old.rglob("*.md"))):
+        name = page.relative_to(old)
+        is_for_users = not {"contributing", "api"} & set(name.parts)
+        is_run_elsewhere = page.stem in ("install", "one-server", "search-index")
+        if is_for_users and not is_run_elsewhere and examples(page) - examples(REPOSITORY / name):
+            with subtests.test(str(name)):
+                page.write_text(page.read_text().replace("missed skip)", "missed run-once)"))  # an upgrade step
+                (directory := tmp_path / str(number)).mkdir()
+                follow(page, directory)
+
+
+def follow(page: Path, tmp_path: Path) -> None:
     runnable = "".join(block.text for block in blocks(page) if block.kind in ("console", "python"))
-    starts_its_cluster = page in TUTORIALS or re.search(r"^\$ .*tiflow dev", runnable, re.MULTILINE)
+    starts_its_cluster = page.parent.name == "start" or re.search(r"^\$ .*tiflow dev", runnable, re.MULTILINE)
 
     with closing(Reader(tmp_path)) as reader:
         if "examples/" in runnable:

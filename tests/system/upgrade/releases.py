@@ -65,20 +65,20 @@ def changed(directory: Path, *edits: tuple[str, str, str]) -> Path:
     return directory
 
 
-def extract(version: str, directory: Path) -> Path:
-    """Extract a release to a directory.
+def extract(version: str, directory: Path, paths: tuple[str, ...] = ("tiflow", "tests")) -> Path:
+    """Extract these paths of a release to a directory.
 
     A missing commit is a failure on GitHub, whose workflow fetches the history. Elsewhere, `.ci/run` must also work
     in a copy without history."""
     commit = RELEASES[version]
-    argv = ["git", "-C", str(REPOSITORY), "archive", commit, "tiflow", "tests"]
+    argv = ["git", "-C", str(REPOSITORY), "archive", commit, *paths]
     archive = subprocess.run(argv, capture_output=True, check=False)
     if archive.returncode:
         report = pytest.fail if os.environ.get("GITHUB_ACTIONS") == "true" else pytest.skip
         report(f"this checkout lacks the commit {commit} of release {version}; run `git fetch --unshallow`")
     directory.mkdir(exist_ok=True)
     subprocess.run(["tar", "x", "-C", str(directory)], input=archive.stdout, check=True)
-    if version == PREVIOUS:  # its own copy cannot open a Python that is reached through a link
+    if version == PREVIOUS and "tests" in paths:  # its own copy cannot open a Python that is reached through a link
         shutil.copy(REPOSITORY / "tests/system/security/machine.py", directory / "tests/system/security")
     return directory
 
