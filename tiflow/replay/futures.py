@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tiflow.base.parts import in_lists
 from tiflow.errors import Canceled, FailedPrecondition, InvalidArgument, RemoteError
-from tiflow.python import calls
+from tiflow.python import calls, running
 from tiflow.python.future import Future, HasFuture, timed_out
 from tiflow.python.pickling.digests import scalars_digest
 from tiflow.python.previews import Summarized
@@ -25,7 +25,7 @@ from tiflow.replay.data import WorkerStore
 from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.perform import foreign_code_in, value_of
 from tiflow.spec.caching import is_cached_job
-from tiflow.spec.model import Millis
+from tiflow.spec.model import UNTESTED_SIGNALS, Millis
 from tiflow.spec.steps import (
     ANY,
     AWAIT,
@@ -218,6 +218,15 @@ class SignalFuture(StepFuture):
         if not self.number:
             self._waiter.forward(self)
         return self.number
+
+    def __bool__(self) -> bool:
+        """`if tiflow.signal("approved")` would approve without any signal."""
+        if running.follows(UNTESTED_SIGNALS):
+            raise TypeError(
+                f"the future of the signal {self.name} is neither true nor false; write `.result()` or `await` to "
+                "wait for its value, or compare the future with `is None`"
+            )
+        return True
 
     def __repr__(self) -> str:
         return f"<signal {self.name}>"

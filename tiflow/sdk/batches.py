@@ -105,7 +105,7 @@ class Batched:
             name = name_of(self)
             raise TypeError(
                 f"{name} has batch_size, so each call takes one item, not a list; for many items, write "
-                f"{name}.map(items) or {name}.start_many(items)"
+                f"{name}.start_many(items), or in a script or a workflow {name}.map(items)"
             )
 
     def replaced_by(self, replacement: Callable[..., Any]) -> "Batched":

@@ -192,6 +192,7 @@ FAILING_EXITS = 5  #: `sys.exit(0)` is a failure. The `function` of a job file s
 MEMORY_UNITS = 5  #: a `memory` below 1 MiB needs a unit
 EXACT_NUMBERS = 5  #: JSON numbers keep their digits in the `Decimal` of a model, and 1.0 is a float for `int | float`
 STATELESS_TOOLS = 5  #: an agent's toolset must not keep state that its steps would lose
+UNTESTED_SIGNALS = 5  #: the future of a signal has no truth value
 CURRENT_RULES = FAILING_EXITS
 
 

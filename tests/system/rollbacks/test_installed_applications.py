@@ -16,6 +16,7 @@ from tests.support.apps import write_app
 from tests.support.cluster import Cluster, eventually
 from tiflow.celery import sending
 from tiflow.celery.broker import broker_for
+from tiflow.client.apps import import_check
 from tiflow.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from tiflow.python.pickling.versions import PYTHON
 from tiflow.rpc.api.blobs import FindBlobs
@@ -203,6 +204,20 @@ def test_uploaded_code_does_not_count_as_installed(cluster: Cluster, tmp_path, f
     (tmp_path / "pyproject.toml").write_text(f'[tool.tiflow]\napp = "own"\nmodules = ["{module}"]\n{settings}')
 
     assert "installed code" not in [one.name for one in cluster.client().apps.deploy(tmp_path, dry_run=True).changes]
+
+
+def test_a_deploy_succeeds_if_another_one_has_made_its_version_current(cluster: Cluster, tmp_path: Path, monkeypatch):
+    client, app = cluster.client(), write_app(tmp_path, "@tiflow.task\ndef f(): ...", app="raced")
+    describe, faster = import_check.describe, []
+
+    def overtaken(*args):
+        monkeypatch.undo()
+        faster.append(client.apps.deploy(app).version)
+        return describe(*args)
+
+    monkeypatch.setattr(import_check, "describe", overtaken)
+
+    assert [client.apps.deploy(app).version] == faster
 
 
 def test_a_pin_of_another_python_is_refused(cluster: Cluster, tmp_path: Path):

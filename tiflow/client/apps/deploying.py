@@ -46,10 +46,7 @@ def deploy(
     project, call = project_for(client, app, project), client.services.masters.call
     app = with_own_secrets(app, project)
     name = names.qualified(app.name, project)
-    try:
-        known = call(GetApp(name))
-    except NotFound:
-        known = None
+    known = _known_app(client, name)
     sources = files.list_files(app, project)
     with client.services.new_upload(project) as upload:
         modules = code.find_modules(app, sources)
@@ -80,7 +77,12 @@ def deploy(
             upload.flush()
             replaces, token = known.revision if known else 0, ids.new_uid(client.services.rng)
             request = DeployApp(name, to_send(version), token, replaces, dry_run, commit, checksums, force)
-            done = call(replace(request, schedules_off=app.schedules_off))
+            try:
+                done = call(replace(request, schedules_off=app.schedules_off))
+            except FailedPrecondition:
+                if (known := _known_app(client, name)) is None or known.version != version.id:
+                    raise
+                done = _unchanged(client, app, known, dry_run=dry_run)  # `tiflow dev` may have been faster
             done = replace(done, warnings=done.warnings + found.warnings, variables=found.variables)
     done = replace(done, warnings=(*done.warnings, *_slot_warnings(client, app, version)))
     if not dry_run:
@@ -92,6 +94,13 @@ def deploy(
         switched = f"this deploy switches the schedules on, which were off because {known.schedules_off}"
         return replace(done, warnings=(*done.warnings, switched))
     return done
+
+
+def _known_app(client: AnyClient, name: str) -> AppInfo | None:
+    try:
+        return client.services.masters.call(GetApp(name))
+    except NotFound:
+        return None
 
 
 def _check_pin(app: AppSettings, python: str) -> None:
