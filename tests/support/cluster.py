@@ -244,6 +244,7 @@ class Cluster:
         shared: bool = False,
         ports: Sequence[int] | None = None,
         trusts_tasks: bool = True,
+        bindings: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         """Prepare the cluster; `start` runs it.
 
@@ -258,6 +259,7 @@ class Cluster:
             shared: this is the cluster of tests/api, the only cluster that may start outside tests/system.
             ports: the `ports` of an earlier cluster whose data is in `data_dir`; None: free ports.
             trusts_tasks: as in `tiflow dev`, executors without a task user run every project and every author.
+            bindings: with `tls`, the projects to which an executor is bound, by its name.
         """
         self._shared = shared
         self.failed = False  #: whether the test has failed; then the directory is kept
@@ -276,6 +278,7 @@ class Cluster:
         # tasks inherit TOKEN, by which processes that are left behind are found
         self._executor_config = {"pass-env": ["*"], **(executor_config or {})}
         self._before = before
+        self._bindings = bindings or {}
         self._clients: list[tiflow.Client] = []
         self._channels: dict[str, grpc.Channel] = {}
         self._processes: dict[str, Process] = {}
@@ -650,7 +653,8 @@ class Cluster:
         assert name not in self._processes, name
         flags = {"--name": name, "--data-dir": str(self.data_dir(name)), **flags}
         if self.tls is not None:
-            paths = certificates.issue(self.certificates, Principal(kind, name), [self._host(name)], days=1)
+            principal = Principal(kind, name, projects=tuple(self._bindings.get(name, ())))
+            paths = certificates.issue(self.certificates, principal, [self._host(name)], days=1)
             flags |= {"--ca-path": paths.ca_path, "--cert-path": paths.cert_path, "--key-path": paths.key_path}
         if config:
             file = self.directory / f"{name}.toml"

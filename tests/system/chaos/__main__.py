@@ -1,12 +1,12 @@
 """The soak: `python -m tests.system.chaos [--seconds 120] [--seed 7] [--masters 1]` (root, iproute2).
 
-Three masters and two executors run on separate hosts (network namespaces), and each master has a small disk of its
+Three masters and three executors run on separate hosts (network namespaces), and each master has a small disk of its
 own. All kinds of work run (`workloads`), and loops of `start`, `submit` and `map` keep the leader busy (`busy`).
 Meanwhile, the `nemesis` injects any two of the `faults` at once, mostly for longer than a lease. After a few pairs,
 it cuts off the executor that runs certain long calls (`leases`), or takes all masters away. The executors have the
 settings of production, all connections use TLS, and the cluster begins with a week of history (`past`). A second
-project runs batches, rollbacks and versions that an executor cannot load (`team`). The soak reports how long starts
-pause after each repair (`pauses`), and checks this:
+project runs batches, rollbacks and versions that an executor cannot load (`team`), and one executor is bound to it.
+The soak reports how long starts pause after each repair (`pauses`), and checks this:
 
 - every accepted call has run and ended as expected, with the right results, and retries and upgrades have changed the
   version of a job;
@@ -18,6 +18,7 @@ pause after each repair (`pauses`), and checks this:
 - no two attempts of a task overlapped, no recorded step ran again, no limit was exceeded, ordered calls kept their
   order, no start or scheduled time had two runs, and each cleanup, `on_failure` and backfilled day had exactly one,
   according to a record that the tasks write themselves (`record`);
+- the bound executor has run and stored only what belongs to its project (`binding`);
 - the chart's chaos test (`tiflow.chaos`) has passed;
 - no term had two leaders, and no master or executor has logged a programming error;
 - the answers to clients that submit, read, pause and cancel jobs are linearizable (`history`), no master gives an
@@ -48,8 +49,9 @@ from tests.support.cluster import Cluster
 from tests.support.mysql import new_server
 from tests.support.network import OUTSIDE, Network, enter_own_network
 from tests.support.volumes import MIB, PowerCut, SlowDisks
-from tests.system.chaos import planted, record
-from tests.system.chaos.faults import COPY, EXECUTORS, Hardware
+from tests.system.chaos import planted, record, team
+from tests.system.chaos.binding import Binding
+from tests.system.chaos.faults import BOUND, COPY, EXECUTORS, SHARED, Hardware
 from tests.system.chaos.history import Histories
 from tests.system.chaos.leaks import Leaks
 from tests.system.chaos.leases import LeaseBait
@@ -95,7 +97,8 @@ class Soak:
         self._nemesis = nemesis
         self._seed = seed
         self._load = Load(cluster, seed)
-        self._leaks = Leaks(cluster, past, cluster.masters, EXECUTORS)
+        self._leaks = Leaks(cluster, past, cluster.masters, SHARED, [BOUND])
+        self._binding = Binding(cluster)
         self._bait = LeaseBait(cluster)
         self._pace = LoadMeter(cluster, self._load.busy_calls)
         self.problems = self._load.problems
@@ -112,6 +115,7 @@ class Soak:
         console.print(f"{self._bait.repeats} long calls have lost their leases")
         file = self._cluster.directory / record.FILE
         self.problems += self._load.check(file, self._nemesis.faults.freezes, self._nemesis.outages)
+        self.problems += self._binding.check_runs(file)
         self.problems += terms_with_two_leaders(self._cluster)
         self.problems += logged_bugs(self._cluster)
         for job in self._nemesis.faults.harmful:
@@ -173,6 +177,7 @@ class Soak:
                 self._nemesis.stop_restarts()
             step = next(steps)
             step()
+            self.problems += self._binding.check_files()
             elapsed_s = time.monotonic() - began_s
             if elapsed_s >= progress_at_s:
                 progress_at_s += PROGRESS_S
@@ -245,6 +250,7 @@ def run_soak(directory: Path, options: Options, problems: list[str]) -> None:
             env={"SOAK_RECORD": str(directory / record.FILE)},
             network=network,
             tls=True,
+            bindings={BOUND: [team.PROJECT]},
         )
         os.environ.update(cluster.client_environment())  # for Celery, and the clients that `Cluster` does not create
         stack.enter_context(cluster)

@@ -21,7 +21,9 @@ from tests.system.chaos.patience import KEEP_S, PATIENCE_S
 from tests.system.chaos.record import LONG_LEASE_S, Freeze
 from tiflow.client.jobs.job import Job
 
-EXECUTORS = ["e1", "e2"]
+SHARED = ["e1", "e2"]  #: the executors that serve all projects
+BOUND = "e3"  #: the executor that is bound to the second project
+EXECUTORS = [*SHARED, BOUND]
 COPY = "copy"  #: an executor with a copied data directory
 
 Fault = Callable[[], str]  #: injects a fault, and describes it
@@ -209,7 +211,7 @@ class Faults:
         return "all masters lost power"
 
     def _copy_executor(self) -> str:
-        name, copy = self._random.choice(EXECUTORS), self._cluster.data_dir(COPY)
+        name, copy = self._random.choice(SHARED), self._cluster.data_dir(COPY)
         copy.mkdir(exist_ok=True)
         for file in ("executor.json", "journal"):
             with suppress(FileNotFoundError):
@@ -237,7 +239,7 @@ class Faults:
         return self.isolate(self._any_host())
 
     def _outlast_long_leases(self) -> str:
-        """The other executor takes over even the tasks with long leases, which must have been killed by then."""
+        """Another executor takes over even the tasks with long leases, which must have been killed by then."""
         self.hold_until_s = time.monotonic() + LONG_LEASE_S + 3
         return f"{self.isolate(self._random.choice(EXECUTORS))} for longer than the long leases"
 

@@ -13,12 +13,14 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from uuid import uuid4
 
 import tiflow
 from tests.support.calls import start_map
 from tests.support.cluster import Cluster, descendants, eventually
 from tests.support.volumes import MIB
 from tests.system.chaos.deployed_app import NAME, SHOP
+from tests.system.chaos.faults import EXECUTORS, SHARED
 from tests.system.chaos.past import Past
 from tests.system.chaos.patience import PATIENCE_S, cancel_and_delete, delete, patiently
 from tests.system.chaos.team import PROJECT
@@ -127,22 +129,23 @@ class Leaks:
         # The process in which the last deploy imported the app stays warm for ten minutes, unless a call with a
         # shorter `keep_warm` uses it. So let all other worker processes exit, and then make a call on each executor.
         time.sleep(COOL_S)
-        self._delete_app(NAME)
-        self._delete_app(SHOP)
-        self._delete_app(f"{PROJECT}:{NAME}")
+        self._delete_app(NAME, SHARED)
+        self._delete_app(SHOP, SHARED)
+        self._delete_app(f"{PROJECT}:{NAME}", EXECUTORS)
         self._fill_pools()
 
     def _fill_pools(self) -> None:
         """An executor keeps between no clean process and one for each slot, depending on its last calls. The first
         call of a script fills that pool, so the numbers of processes become comparable."""
-        seconds = [2.0] * len(self._cluster.executors)
-        options = {"placement": {"max_per_executor": 1}, "keep_warm": 0}
+        seconds = [2.0] * len(EXECUTORS)
+        options = {"placement": {"max_per_executor": 1}, "keep_warm": 0, "project": PROJECT}
         job = patiently(lambda: start_map(self._client, "time:sleep", seconds, **options))
         patiently(lambda: job.result(timeout=30))
 
-    def _delete_app(self, name: str) -> None:
-        hold = self._client.function(f"{name}/hold").options(placement={"max_per_executor": 1})
-        job = patiently(lambda: hold.start_map([2.0] * len(self._cluster.executors)))
+    def _delete_app(self, name: str, executors: Sequence[str]) -> None:
+        id = f"{name.replace(':', '-')}-hold-{uuid4().hex}"  # `binding` knows a job's project by its id
+        hold = self._client.function(f"{name}/hold").options(id=id, placement={"max_per_executor": 1})
+        job = patiently(lambda: hold.start_map([2.0] * len(executors)))
         patiently(lambda: job.wait(timeout=30))
         # The app cannot be deleted until the last runs of the schedule have ended.
         patiently(lambda: self._client.apps.delete(name), FailedPrecondition)

@@ -120,7 +120,7 @@ def _waits_in_line(run: Job) -> bool:
 
 
 class UnloadableVersions(Workload):
-    """One executor cannot import the current version. Its calls have no retries, and must run on the other one."""
+    """One executor cannot import the current version. Its calls have no retries, and must run on another one."""
 
     name = "unloadable"
     pause_s = 8.0

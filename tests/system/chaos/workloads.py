@@ -29,7 +29,7 @@ from tiflow.client.jobs.job import task_ends
 from tiflow.errors import AlreadyExists, FailedPrecondition, NotFound
 
 Job = tiflow.Job[Any]
-SLOTS = 12  #: of each of the two executors
+SLOTS = 12  #: of each executor
 
 
 class Workload:
