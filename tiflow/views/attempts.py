@@ -124,7 +124,8 @@ class DrainPreview(Struct, frozen=True):
     #: number of tasks that would "fail" (`at_most_once`), "wait" (no other executor can run them) or "move"
     counts: dict[str, int]
     tasks: dict[str, tuple[str, ...]]  #: the first ten tasks for each key of `counts`, as ``JOB/INDEX``
-    other_executors: int  #: number of executors that would still accept tasks
+    #: number of executors that would still accept tasks, for the project of this executor that would have the fewest
+    other_executors: int
 
 
 class TaskStack(Struct, frozen=True):

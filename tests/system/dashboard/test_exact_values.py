@@ -281,6 +281,12 @@ def test_a_caller_starts_a_scheduled_function_with_its_defaults(visit, client: t
     assert caller.send("POST", "schedules/own/trigger")[0] == 403
     assert not client.jobs(schedule="own")
 
+    person.opens("schedules", "own")
+    expect(person.main.get_by_role("button", name="Trigger own")).to_have_count(0)
+    person.chooses("Trigger shop.report")
+    person.chooses("Trigger schedule")
+    assert eventually(lambda: client.jobs(schedule="shop.report"))
+
 
 @pytest.mark.tier(3)
 def test_long_task_numbers_fit(person: Person, client: tiflow.Client):

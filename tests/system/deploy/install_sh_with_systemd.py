@@ -649,6 +649,10 @@ def test_a_bound_executor_runs_only_its_project_until_it_is_installed_with_a_new
     repeat(other, "--upgrade")
     other.reboot()
     check_only_research_runs()
+    server.shell("tiflow token revoke --certificates gpu")
+    eventually(lambda: "was revoked" in other.shell("journalctl --unit tiflow-executor"), WITHIN_S)
+    bind("research")
+    check_only_research_runs()
 
     server.shell("tiflow executor drain gpu --wait")
     install(other, "uninstall --delete-data")

@@ -118,3 +118,13 @@ def test_a_bound_executor_is_not_asked_for_the_logs_of_other_projects(cluster: C
         list(job.logs())
 
     assert asked == [one.uid for one in client.admin.executors() if one.name == "vault"]
+
+
+def test_the_preview_of_a_drain_counts_only_the_executors_of_the_same_project(cluster: Cluster):
+    for name, project in {"vault": "bank", "safe": "bank", "edge": "blog"}.items():
+        join(cluster, name, project)
+    cluster.wait_executors(3)
+
+    previews = [cluster.client().admin.preview_drain(name)[name] for name in ("vault", "edge")]
+
+    assert [preview.other_executors for preview in previews] == [1, 0]

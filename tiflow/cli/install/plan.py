@@ -481,7 +481,8 @@ class Plan:
         if rejoins and MASTER in self.services:
             self._add(f"start {EXECUTOR}, and renew its certificate", services.rejoin_beside_master)
             return
-        if not (self._executor_joins() or (rejoins and self._request.role == EXECUTOR_ONLY)):
+        takes_token = self._request.role == EXECUTOR_ONLY
+        if not (self._executor_joins() or (takes_token and (rejoins or services.is_revoked(self._host)))):
             if text:
                 self._add(text, partial(services.start_executor, has_master=MASTER in self.services))
             return

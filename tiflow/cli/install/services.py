@@ -165,6 +165,12 @@ def may_need_token(host: Host) -> bool:
         return True
 
 
+def is_revoked(host: Host) -> bool:
+    """Whether the masters refuse the executor. Unlike an expiry, this was a decision, which no upgrade may undo."""
+    log = host.current_log(EXECUTOR).rpartition(" session_opened ")[2]
+    return any(" executor_session_failed " in line and "revoked" in line for line in log.splitlines())
+
+
 def rejoin_beside_master(host: Host) -> None:
     if find_trouble(host):  # only a leader creates tokens, and the summary explains why there is none
         restart(host, EXECUTOR)

@@ -24,7 +24,7 @@ from tiflow.rpc.api.request import WAIT_MS_MAX
 from tiflow.sched.actions import executors, gangs
 from tiflow.sched.actions.lookup import call_with_fence
 from tiflow.security.principal import EXECUTOR, Caller
-from tiflow.spec.model import TIMEOUT_MS_MAX
+from tiflow.spec.model import DEFAULT_PROJECT, TIMEOUT_MS_MAX
 from tiflow.spec.names import shown
 from tiflow.spec.rules import Between
 from tiflow.views.attempts import DrainPreview
@@ -122,7 +122,10 @@ class ExecutorService:
         tasks = {outcome: tuple(some[:10]) for outcome, some in found.items()}
         others = {uid for name, uid in state.index.executors.items() if name not in state.drains} - leaving
         counts = {outcome: len(some) for outcome, some in found.items()}
-        return DrainPreview(counts, tasks, sum(uid in conditions.connected for uid in others))
+        bindings = [state.executors[other].binding for other in others if other in conditions.connected]
+        projects = state.executors[uid].binding or (DEFAULT_PROJECT, *state.projects)
+        serving = (sum(not binding or project in binding for binding in bindings) for project in projects)
+        return DrainPreview(counts, tasks, min(serving))
 
     async def undrain_executor(self, request: UndrainExecutor, caller: Caller) -> ExecutorInfo:
         leader = self._context.leader

@@ -110,7 +110,8 @@ export function paged(rows, show) {
  * Whether a function does the housekeeping of tiflow or Celery, such as the check of a deploy or the sweep of an
  * outbox. The name may begin with an app or a module.
  */
-export const isHousekeeping = (name) => /^tiflow\.|(^|\/)(tiflow_(celery_|outbox_|report_crash$)|celery\.)/.test(name);
+export const isHousekeeping = (name) =>
+  /^tiflow\.|(^|\/)(tiflow_(celery_|outbox_|report_crash$)|celery\.)/.test(name);
 
 /** The link that shows or hides the rows of housekeeping. `rows` names the hidden rows, such as "3 jobs". */
 export function Housekeeping({ rows }) {

@@ -77,10 +77,10 @@ const Backfill = ({ started, total, error, held }) =>
   <//></p>`;
 
 export const Orders = (one) =>
-  ["trigger", one.paused ? "resume" : "pause"].map(
-    (verb) =>
-      html`<${Action} needs="submitter" text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one)} />`,
-  );
+  ["trigger", one.paused ? "resume" : "pause"].map((verb) => {
+    const role = verb === "trigger" && one.app ? "caller" : "submitter";
+    return html`<${Action} needs=${role} text=${capital(verb)} of=${one.name} onClick=${() => order(verb, one)} />`;
+  });
 
 function Schedule(one) {
   const [last] = one.runs;
