@@ -14,6 +14,8 @@ class Recovery:
     def __init__(self, world, masters, executors):
         self.world, self.masters, self.executors = world, masters, executors
         self._periods = {}  #: by uid, the circumstances of each executor, and since when they have lasted
+        #: The longest lease of each seat during a silence. One entry may end that call, and the next one its neighbor.
+        self._longest_ms = {}
 
     def step(self):
         masters, now_ms = self.masters, self.world.now_ms
@@ -50,6 +52,9 @@ class Recovery:
         waited_ms = self.world.now_ms - max(since_ms, self.masters.backlog_until_ms)
         leases = self._leases(executor)
         for lease in leases:
-            ttl_ms = max(LEASE_MS, *(other.ttl_ms for other in leases if other.seat.id == lease.seat.id))
+            key = (lease.seat.id, since_ms)
+            self._longest_ms[key] = max(self._longest_ms.get(key, LEASE_MS), lease.ttl_ms)
+        for lease in leases:
+            ttl_ms = self._longest_ms[lease.seat.id, since_ms]
             is_in_time = waited_ms <= 1.1 * ttl_ms + 1_000 * KILL_S + COMMITS_MS
             require(is_in_time, executor.uid, f"still has the fence {lease.fence} after {waited_ms} ms of silence")
