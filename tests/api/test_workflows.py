@@ -241,14 +241,14 @@ def test_a_retry_repeats_the_failed_steps_of_a_job_and_its_children_unless_it_ha
 
 def test_a_failure_that_nothing_reads_fails_the_job(log: Path, tmp_path: Path):
     with pytest.raises(LookupError, match="unread"):
-        result(lambda: same.submit(fail_unless.submit(log, "unread", tmp_path / "gate")) and None)
+        result(lambda: same.submit(fail_unless.submit(log, "unread", tmp_path / "gate")) is None)
     with pytest.raises(tiflow.TaskFailed, match="timed out"):
         result(lambda: wait_for.options(timeout=0.1, retries=0)(tmp_path / "gate"))
 
 
 def test_a_call_that_was_submitted_runs_although_the_function_raises(log: Path):
     with pytest.raises(ZeroDivisionError):
-        result(lambda: note.submit(log, "clean-up") and 1 / 0)
+        result(lambda: (note.submit(log, "clean-up"), 1 / 0))
     assert names(log) == ["clean-up"]
 
 

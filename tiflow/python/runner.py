@@ -32,7 +32,7 @@ from tiflow.python.scheduled import with_scheduled
 from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.deployed.signatures import VAR_KEYWORD, VAR_POSITIONAL, Parameter, check_fit
 from tiflow.spec.failures import CannotRun
-from tiflow.spec.model import NO_APP, TASKS_PER_JOB_MAX, Millis
+from tiflow.spec.model import MAPS_OF_ROWS, NO_APP, TASKS_PER_JOB_MAX, Millis
 from tiflow.spec.option_kinds import CALL_KINDS
 from tiflow.spec.options import FOLLOW_UPS, NEED_RETRIES, STEP, Place, retry_functions
 from tiflow.spec.steps import WAIT_MS_MAX
@@ -394,6 +394,9 @@ def check_iterables(method: str, iterables: tuple[Iterable[Any], ...]) -> None:
         raise TypeError(f"{method} needs at least one iterable, as in fetch.{method}(urls)")
     if any(isinstance(one, Future) for one in iterables):
         raise TypeError(f"{method} needs the items now, not a future of them; write {method}(future.result())")
+    is_table = any(hasattr(type(one), "columns") and hasattr(type(one), "shape") for one in iterables)
+    if is_table and running.follows(MAPS_OF_ROWS):
+        raise TypeError(f'{method} would get the columns of this table; for its rows, pass frame.to_dict("records")')
     if any(isinstance(one, range) and one[TASKS_PER_JOB_MAX:] for one in iterables):  # before it fills the memory
         raise InvalidArgument(f"items: must be at most {TASKS_PER_JOB_MAX}; process several items per task")
 

@@ -25,7 +25,7 @@ from tiflow.replay.data import WorkerStore
 from tiflow.replay.history import WorkflowHistory
 from tiflow.replay.perform import foreign_code_in, value_of
 from tiflow.spec.caching import is_cached_job
-from tiflow.spec.model import UNTESTED_SIGNALS, Millis
+from tiflow.spec.model import STRICT_FUTURES, Millis
 from tiflow.spec.steps import (
     ANY,
     AWAIT,
@@ -47,6 +47,7 @@ from tiflow.spec.steps import (
     outcome_if_skipped,
 )
 
+_FUTURE_REMEDY = "write `.result()` or `await` to wait for its value"
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 #: what `asyncio.wait` needs of a started job
 _FOR_ASYNCIO = ("add_done_callback", "remove_done_callback", "done", "cancelled", "exception")
@@ -78,6 +79,13 @@ class AsyncWaits(Protocol):
 
     def check_done(self, futures: Sequence["StepFuture"]) -> None:
         """Raise FailedPrecondition unless the function knows that these futures are done."""
+
+
+def refuse_as_value(holder: object, remedy: str) -> bool:
+    """Raise TypeError, because `if tiflow.signal("approved")` would always approve. Older code gets True."""
+    if running.follows(STRICT_FUTURES):
+        raise TypeError(f"{holder!r} is not a value; {remedy}. To test for None, write `is None`")
+    return True
 
 
 class StepFuture(StepInput, Summarized, Future[Any]):
@@ -170,6 +178,9 @@ class StepFuture(StepInput, Summarized, Future[Any]):
     def _load(self) -> tuple[Any, BaseException | None]:
         return self._waiter.read(self.number)
 
+    def __bool__(self) -> bool:
+        return refuse_as_value(self, _FUTURE_REMEDY)
+
     def __hash__(self) -> int:
         return self._hash  # sets of futures have the same order in each replay
 
@@ -219,14 +230,12 @@ class SignalFuture(StepFuture):
             self._waiter.forward(self)
         return self.number
 
-    def __bool__(self) -> bool:
-        """`if tiflow.signal("approved")` would approve without any signal."""
-        if running.follows(UNTESTED_SIGNALS):
-            raise TypeError(
-                f"the future of the signal {self.name} is neither true nor false; write `.result()` or `await` to "
-                "wait for its value, or compare the future with `is None`"
-            )
-        return True
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, str):
+            refuse_as_value(self, _FUTURE_REMEDY)
+        return self is other
+
+    __hash__ = StepFuture.__hash__
 
     def __repr__(self) -> str:
         return f"<signal {self.name}>"
@@ -282,6 +291,9 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
             f"in a workflow, a job has only id, is_new, result and signal, because {name} could differ in a replay; "
             "pass the id to a task, and use client.job(id) there"
         )
+
+    def __bool__(self) -> bool:
+        return refuse_as_value(self, _FUTURE_REMEDY)
 
     def __hash__(self) -> int:
         return self.number  # sets of jobs have the same order in each replay

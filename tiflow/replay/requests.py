@@ -4,7 +4,7 @@ from typing import Any, Never
 
 from tiflow.errors import FailedPrecondition
 from tiflow.python import calls
-from tiflow.replay.futures import SignalFuture, Waiter
+from tiflow.replay.futures import SignalFuture, Waiter, refuse_as_value
 from tiflow.spec.steps import REPLY
 
 _STAYS_IN_WORKFLOW = (
@@ -40,6 +40,9 @@ class ReceivedRequest:
             raise FailedPrecondition(f"request {self.name} already has a reply; answer each request only once")
         self._waiter.send(REPLY, self.name, calls.encode_small(value, "value"), self._number)
         self._is_answered = True
+
+    def __bool__(self) -> bool:
+        return refuse_as_value(self, "write `.value` for what its sender has passed")
 
     def __reduce__(self) -> Never:
         raise TypeError(_STAYS_IN_WORKFLOW)

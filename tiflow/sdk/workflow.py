@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+import sys
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextvars import copy_context
@@ -13,6 +14,8 @@ from uuid import UUID, uuid4
 from tiflow.base.context_variables import SetTo
 from tiflow.errors import FailedPrecondition, InvalidArgument
 from tiflow.python import runner as runners
+from tiflow.python import running
+from tiflow.python.discarded_results import is_bare_call
 from tiflow.python.future import Future
 from tiflow.python.limits import KeyReader, check_plain_call, is_callee
 from tiflow.python.many import rows_of
@@ -34,6 +37,7 @@ from tiflow.python.signals import Signal, checked_name
 from tiflow.python.workflows import Unchecked
 from tiflow.sdk.current import current
 from tiflow.sdk.runners import current_starter
+from tiflow.spec.model import STRICT_FUTURES
 from tiflow.spec.option_kinds import SCHEDULE_KINDS
 from tiflow.spec.options import DEPLOY, WORKFLOW, Options, check_options
 from tiflow.spec.steps import check_name
@@ -293,7 +297,7 @@ def timer(duration: float | str | timedelta | datetime) -> "Future[None]":
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
-    future: Future[None] = _own_replay("has timers").timer(_duration_ms(duration))
+    future: Future[None] = _waiting_replay("timer", "has timers").timer(_duration_ms(duration))
     return future
 
 
@@ -310,6 +314,16 @@ def continue_as_new(*args: Any, **kwargs: Any) -> Never:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
     _own_replay("can continue as new").continue_as_new(args, kwargs)
+
+
+def _waiting_replay(function: str, ability: str) -> Any:
+    """Like `_own_replay`, for a function that waits for nothing if its caller discards the future."""
+    replay = _own_replay(ability)
+    if is_bare_call(sys._getframe(2), function) and running.follows(STRICT_FUTURES):
+        raise TypeError(
+            f"tiflow.{function} only returns a future; to wait, write tiflow.{function}(...).result(), or await it"
+        )
+    return replay
 
 
 def _own_replay(ability: str) -> Runner:
@@ -423,7 +437,7 @@ def signal(name: str | Signal[Any], value: object = None, *, to: Any = _NOBODY) 
         return None
     if value is not None:
         raise InvalidArgument("value: needs a receiver; add to=JOB")
-    future: Future[Any] = _own_replay("receives signals").signal(*_name_and_converter(name))
+    future: Future[Any] = _waiting_replay("signal", "receives signals").signal(*_name_and_converter(name))
     return future
 
 
@@ -441,7 +455,9 @@ def request(name: str | Signal[Any]) -> "Future[ReceivedRequest]":
     Raises:
         FailedPrecondition: The caller is not a workflow that runs on the cluster.
     """
-    future: Future[ReceivedRequest] = _own_replay("receives requests").request(*_name_and_converter(name))
+    future: Future[ReceivedRequest] = _waiting_replay("request", "receives requests").request(
+        *_name_and_converter(name)
+    )
     return future
 
 

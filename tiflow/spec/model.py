@@ -192,7 +192,8 @@ FAILING_EXITS = 5  #: `sys.exit(0)` is a failure. The `function` of a job file s
 MEMORY_UNITS = 5  #: a `memory` below 1 MiB needs a unit
 EXACT_NUMBERS = 5  #: JSON numbers keep their digits in the `Decimal` of a model, and 1.0 is a float for `int | float`
 STATELESS_TOOLS = 5  #: an agent's toolset must not keep state that its steps would lose
-UNTESTED_SIGNALS = 5  #: the future of a signal has no truth value
+STRICT_FUTURES = 5  #: a workflow must not take a future for its value, or discard that of a signal or a timer
+MAPS_OF_ROWS = 5  #: a table is refused as the items of a map
 CURRENT_RULES = FAILING_EXITS
 
 

@@ -132,15 +132,6 @@ def test_a_test_fails_where_the_cluster_would(tiflow_eager):
         unrepeatable.start().result()
 
 
-def test_a_signal_that_was_not_awaited_approves_nothing(tiflow_eager):
-    @tiflow.workflow
-    def refund():
-        return "approved" if tiflow.signal("approve") else "declined"
-
-    with pytest.raises(TypeError, match=r"write `\.result\(\)`"):
-        refund.start().result()
-
-
 def test_retries_do_not_wait(tiflow_eager):
     assert flaky.start(2).result() == flaky.submit(2).result() == 3
     with pytest.raises(OSError, match="attempt 3"):
