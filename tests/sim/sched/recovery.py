@@ -14,7 +14,7 @@ class Recovery:
     def __init__(self, world, masters, executors):
         self.world, self.masters, self.executors = world, masters, executors
         self._periods = {}  #: by uid, the circumstances of each executor, and since when they have lasted
-        #: The longest lease of each seat during a silence. One entry may end that call, and the next one its neighbor.
+        #: The longest lease of each seat during a silence. One entry may end that call, the next its neighbor.
         self._longest_ms = {}
 
     def step(self):
