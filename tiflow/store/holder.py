@@ -199,7 +199,10 @@ class Holder:
             data = await asyncio.to_thread(os.pread, file.fileno(), PART_BYTES, offset)
             if not data and not self.store.has(key):
                 raise FileNotFoundError
-            await self.store.write(key.project, [BlobPart(key.blob, offset, data)])
+            try:
+                await self.store.write(key.project, [BlobPart(key.blob, offset, data)])
+            except NotFound:  # the store has forgotten the blob, as it does when the cluster moves
+                await self.expect(key.project, [key.blob])
 
     # ---- reports
 

@@ -382,3 +382,21 @@ def test_few_copies_make_a_blob_survive_the_loss_of_any_machine(holders: list[tu
     assert len({one.machine for one in copies}) == min(2, len({one.machine for one in found.values()}))
     if not is_scheduled and len({one.machine for one in found.values() if not one.is_master}) > 1:
         assert not any(one.is_master for one in copies)
+
+
+async def test_a_result_is_kept_although_the_cluster_moves_while_it_is_copied(tmp_path: Path, monkeypatch):
+    world, key = World(tmp_path), key_of(b"result")
+    (tmp_path / "result").write_bytes(b"result")
+    world.holder._open_result = lambda *_: (tmp_path / "result").open("rb")
+    write = world.holder.store.write
+
+    async def write_after_a_move(*args: object) -> None:
+        monkeypatch.undo()
+        world.holder.store.join(list("ab"))
+        await world.holder.open()
+        await write(*args)
+
+    monkeypatch.setattr(world.holder.store, "write", write_after_a_move)
+    await world.holder.copy_blobs(CopyBlobs("m:1", "p", (key.blob,), result=ResultFile("m:1", 1, 0, 1)))
+
+    assert Path(world.files.path(key)).read_bytes() == b"result"

@@ -30,6 +30,7 @@ from tiflow.sched.state.state import State
 from tiflow.spec import model, names, validate
 from tiflow.spec.arguments import Arguments
 from tiflow.spec.data.items import check_items, items_encode
+from tiflow.spec.deployed.apps import APP_VARIABLE
 from tiflow.spec.deployed.call_options import with_caller_options
 from tiflow.spec.deployed.signatures import POSITIONAL_OR_KEYWORD, lacks_scheduled_time, match_arguments
 from tiflow.spec.deployed.unique_keys import DIRECT, KeyPattern
@@ -91,7 +92,9 @@ def find_function(state: State, name: str, target: str = "") -> Template:
     if template is None:
         known = sorted(other.partition("/")[2] for other in state.releases[app.name, app.versions[0]].functions)
         remedy = suggest(function, known, "its functions are:")
-        if target:
+        if target.startswith("__main__:"):
+            remedy += f" (to run the functions of a script, unset {APP_VARIABLE})"
+        elif target:
             remedy += f" (if it is new, list {target.partition(':')[0]} in `modules` and run `tiflow deploy`)"
         raise NotFound(f"{name[:400]}: the app {app_key} has no such function; {remedy}")
     raise NotFound(
