@@ -44,6 +44,7 @@ FAILURES: dict[str, list[Failure]] = {
             452512942408, "a reserved slot idled while its owner waited behind the calls it held back", "attempts"
         ),
         Failure(916883293432, "the oracle forgot a seat's long lease between two slices", "postponed expiries"),
+        Failure(916883293798, "begun runs alone filled the quota of jobs and its reserve", "outgrown quotas"),
     ],
     "storage": [
         Failure(397852830175, "a master that copied an archive took a removed job from its own log", "pages fetched"),

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tests.sim.sched import catalog
 from tests.sim.sched.masters import Message
 from tests.sim.sched.oracle import require
+from tiflow.sched.actions import quotas as quota_rules
 from tiflow.sched.actions.admin import projects
 from tiflow.sched.state import sizes
 from tiflow.sched.state.calls import Hold, Kind, Phase
@@ -69,6 +70,12 @@ class Draining:
             if _begun_bytes(state, name) + STEP_BYTES_MAX > quotas["memory_bytes_max"] * 15 // 16:
                 self.world.note("outgrown quotas", name)
                 quotas["memory_bytes_max"] += 2 * STEP_BYTES_MAX
+            jobs_max = quotas["jobs_max"]
+            if jobs_max and _runs_that_wait_for_room(state, name) >= jobs_max + max(
+                jobs_max, quota_rules.RESERVE_MIN
+            ):
+                self.world.note("outgrown quotas", name)
+                quotas["jobs_max"] += 1
 
     def _observe(self, state):
         self._check_held_runs(state)
@@ -105,6 +112,12 @@ class Draining:
 
 def _is_full(state, name, without_bytes=0):
     return 0 < state.projects[name].memory_bytes_max * 0.9 < _begun_bytes(state, name) - without_bytes
+
+
+def _runs_that_wait_for_room(state, name):
+    """Count the top-level runs that keep trying. If they fill the reserve too, none of them can start a job."""
+    runs = (call for call in state.calls.values() if call.kind is Kind.WORKFLOW and not call.owner)
+    return sum(run.request.project == name and run.phase in (Phase.BACKING_OFF, Phase.RUNNING) for run in runs)
 
 
 def _begun_bytes(state, name):

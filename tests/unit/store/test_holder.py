@@ -399,4 +399,4 @@ async def test_a_result_is_kept_although_the_cluster_moves_while_it_is_copied(tm
     monkeypatch.setattr(world.holder.store, "write", write_after_a_move)
     await world.holder.copy_blobs(CopyBlobs("m:1", "p", (key.blob,), result=ResultFile("m:1", 1, 0, 1)))
 
-    assert Path(world.files.path(key)).read_bytes() == b"result"
+    assert world.stored() == {key}
