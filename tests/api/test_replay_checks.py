@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 import tiflow
+import tiflow.testing
 from tests.support.cluster import SLOWDOWN, eventually
 from tests.support.work.durable import Basket, Invoice, fill, note, replay, run, same, wait_for
 from tiflow.errors import FailedPrecondition
@@ -178,3 +179,11 @@ def test_a_step_that_kills_its_process_follows_its_retries(tmp_path: Path, retri
 
     assert on_cluster(campaign) == "handled"
     assert (tmp_path / "log").read_text().count("sent") == 1 + retries
+
+
+def test_a_replay_in_a_test_has_the_rules_of_a_new_deploy():
+    run = tiflow.workflow(lambda: same.submit(1).result()).start()
+    run.wait(LONG_S)
+
+    with pytest.raises(AssertionError, match="is not a value"):
+        tiflow.testing.replay(tiflow.workflow(lambda: (future := same.submit(1)) and future.result()), run)

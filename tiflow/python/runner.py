@@ -396,7 +396,9 @@ def check_iterables(method: str, iterables: tuple[Iterable[Any], ...]) -> None:
         raise TypeError(f"{method} needs the items now, not a future of them; write {method}(future.result())")
     is_table = any(hasattr(type(one), "columns") and hasattr(type(one), "shape") for one in iterables)
     if is_table and running.follows(MAPS_OF_ROWS):
-        raise TypeError(f'{method} would get the columns of this table; for its rows, pass frame.to_dict("records")')
+        raise TypeError(
+            f'{method} would get the columns of this table; pass its rows, in pandas as to_dict("records")'
+        )
     if any(isinstance(one, range) and one[TASKS_PER_JOB_MAX:] for one in iterables):  # before it fills the memory
         raise InvalidArgument(f"items: must be at most {TASKS_PER_JOB_MAX}; process several items per task")
 

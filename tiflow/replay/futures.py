@@ -231,7 +231,7 @@ class SignalFuture(StepFuture):
         return self.number
 
     def __eq__(self, other: object) -> bool:
-        if isinstance(other, str):
+        if isinstance(other, str | bool):
             refuse_as_value(self, _FUTURE_REMEDY)
         return self is other
 

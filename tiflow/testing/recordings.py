@@ -20,7 +20,7 @@ from tiflow.replay.handlers import stack_has_handlers
 from tiflow.replay.upgrade_check import CheckedHistory
 from tiflow.rpc.api.workflows import ListSteps
 from tiflow.spec import names
-from tiflow.spec.model import Blob, Python, TaskSpec
+from tiflow.spec.model import CURRENT_RULES, Blob, Python, TaskSpec
 from tiflow.spec.steps import END, JOB_CANCELED, Data, RecordedStep, RunInput, Verdict
 from tiflow.testing.eager_calls import MemoryStore, as_attempt, attempt_variables
 from tiflow.testing.eager_loops import Loops
@@ -111,7 +111,7 @@ def replay(workflow: Function, run: Job[Any] | bytes) -> None:
         raise TypeError(f"replay needs a job or its recording, not an id; pass tiflow.connect().job({run!r})")
     recording = msgpack.decode(run, type=_Recording)
     function, store, key = callable_of(workflow), _RecordedStore(recording), recording.input.key
-    work = Python("", runs_as="workflow", input_jobs=recording.input.input_jobs)
+    work = Python("", runs_as="workflow", input_jobs=recording.input.input_jobs, rules=CURRENT_RULES)
     item = WorkflowItem()  # a later round reads its arguments from its first step
     if not any(step.spec.begins_round for step in recording.steps):
         item = _arguments(function, msgpack.decode(recording.input.items)[0], store)

@@ -402,12 +402,12 @@ print(tiflow.cached(prices.price).start().result(60))
 
 def test_an_edit_of_an_editable_package_ends_its_results(new_cluster, tmp_path: Path):
     cluster, source = new_cluster(masters=1, executors=1, slots=1), tmp_path / "source"
-    source.mkdir()
+    (source / "taxes").mkdir(parents=True)  # a namespace package
 
     def run(price: int, tax: int) -> int:
-        code = f"import tiflow\n@tiflow.task\ndef price():\n    import taxes\n    return {price} + taxes.TAX"
+        code = f"import tiflow\n@tiflow.task\ndef price():\n    import taxes.eu\n    return {price} + taxes.eu.TAX"
         (source / "prices.py").write_text(code)
-        (source / "taxes.py").write_text(f"TAX = {tax}")
+        (source / "taxes/eu.py").write_text(f"TAX = {tax}")
         env = os.environ | cluster.client_environment() | {"PYTHONDONTWRITEBYTECODE": "1"}
         argv = [sys.executable, "-P", "-c", WITH_EDITABLE_PACKAGES, source]
         return int(subprocess.check_output(argv, cwd=tmp_path, env=env, text=True))

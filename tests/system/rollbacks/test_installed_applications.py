@@ -191,7 +191,7 @@ def test_an_upgrade_of_a_library_in_an_existing_environment_is_a_new_version(clu
         return tiflow.cached(client.function("uses-edms/release")).start().result(LONG_S)
 
     assert [deployed_release(1), deployed_release(2)] == [1, 2]
-    assert client.apps.rollback("uses-edms").version, "the app's own code returns, so this is not refused"
+    assert "does not restore the packages" in "".join(client.apps.rollback("uses-edms").warnings)
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ SLIPS = [
     "if tiflow.signal('approve'): pass",
     "if tiflow.signal('decision') == 'reject': return",
     "if tiflow.signal('decision') != 'approve': pass",
+    "if tiflow.signal('approve') == False: return",
     "if is_paid.submit(): pass",
     "if is_paid.start(): pass",
     "if all(is_paid.map([1, 2])): pass",

@@ -12,7 +12,7 @@ from tiflow.errors import FailedPrecondition, OutcomeUnknown, TiflowError, Unava
 from tiflow.rpc.api.apps import MOVE_TIMEOUT_MS, MoveRuns, RollbackApp
 from tiflow.rpc.api.request import Request
 from tiflow.spec.model import Millis
-from tiflow.views.apps import AppInfo, Deployment
+from tiflow.views.apps import INSTALLED_CODE, AppInfo, Deployment
 
 Reply = TypeVar("Reply")
 
@@ -51,7 +51,12 @@ def make_current(
     client: AnyClient, name: str, version: str, revision: int, reason: str, *, dry_run: bool = False
 ) -> Deployment:
     """Restore a version, unless the app has changed since `revision`."""
-    return patiently(client, RollbackApp(name, version, ids.new_uid(client.services.rng), revision, dry_run, reason))
+    done = patiently(client, RollbackApp(name, version, ids.new_uid(client.services.rng), revision, dry_run, reason))
+    settings = {change.name: change.detail for change in done.changes if change.kind == "setting"}
+    if settings.get(INSTALLED_CODE) == "packages" and "packages" not in settings:
+        warning = "a rollback does not restore the packages that were upgraded in the app's environment"
+        return replace(done, warnings=(*done.warnings, warning))
+    return done
 
 
 def move_runs(

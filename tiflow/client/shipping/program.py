@@ -101,7 +101,13 @@ def editable_root(package: str) -> tuple[str, ...]:
         spec = find_spec(package)
     except (ImportError, ValueError):
         return ()
-    roots = root_of(package, spec.origin) if spec and spec.has_location else ()
+    if spec is None:
+        return ()
+    # a namespace package has only directories
+    roots = root_of(package, spec.origin) if spec.has_location else ()
+    roots = roots or tuple(
+        os.path.dirname(one) for one in spec.submodule_search_locations or () if os.path.isdir(one)
+    )
     return tuple(root for root in roots if root not in import_path() and root in import_path(roots))
 
 
