@@ -109,7 +109,8 @@ class Reader:
         self.directory = directory / "work"
         self.directory.mkdir()
         (directory / "home").mkdir()
-        self.env = {name: value for name, value in os.environ.items() if not name.startswith(("TIFLOW_", "XDG_"))}
+        ignored = ("TIFLOW_", "XDG_", "PYTEST_ADDOPTS")
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
         self.env["HOME"] = str(directory / "home")
         self.env["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self.env["PYTHONUNBUFFERED"] = "1"
