@@ -60,6 +60,23 @@ def test_a_retry_of_the_first_step_does_not_change_the_times_of_kept_steps(clust
         assert job.result(LONG_S) == "first"
 
 
+def test_a_time_on_which_no_step_depends_is_the_same_after_a_retry_of_the_first_step(cluster: Cluster, tmp_path):
+    @tiflow.workflow
+    async def flow():
+        first = fail_unless.submit(tmp_path / "log", "first", tmp_path / "gate")
+        await tiflow.task(lambda: time.sleep(0.05)).submit()
+        assert now() > 0
+        return await first
+
+    with tiflow.connect(cluster.master_addrs):
+        job = flow.start()
+        assert job.wait(LONG_S).state == "failed"
+        (tmp_path / "gate").touch()
+        job.retry()
+        assert job.result(LONG_S) == "first"
+        replay(flow, job)
+
+
 def test_a_cleanup_sees_the_time_of_the_cancellation(tiflow_eager: EagerClient):
     @tiflow.workflow
     async def flow():

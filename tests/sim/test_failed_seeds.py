@@ -33,6 +33,7 @@ FAILURES: dict[str, list[Failure]] = {
         Failure(244863513444, "the model forbade refusing a used key to other arguments", "retries"),
         Failure(476608014104, "the model forbade deleting a skipped step with its input", "retries"),
         Failure(646797155858, "the mock of the model in a check of an upgrade could not count"),
+        Failure(9530788442, "after a retry, the clock's origin moved to a step that was recorded later", "retries"),
     ],
     "raft": [
         Failure(2000002278, "slow followers waited for a leader that had resigned and had room again"),

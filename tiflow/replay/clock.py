@@ -54,5 +54,7 @@ class Clock:
             steps = [step for step in history.steps.values() if step.order and not step.spec.begins_round]
             recorded = (step.spec.clock_origin_ms for step in steps if step.spec.clock_origin_ms is not None)
             first = min(steps, key=lambda step: step.spec.number)
-            history.clock_origin_ms = next(recorded, first.began_at_ms)
+            # After a retry, the first step is newer than the kept ones, and only some replays find it recorded.
+            began_ms = [step.began_at_ms for step in steps if step is first or step.spec.number in self._seen]
+            history.clock_origin_ms = next(recorded, min(began_ms))
         return history.clock_origin_ms
