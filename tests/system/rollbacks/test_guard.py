@@ -392,3 +392,30 @@ def test_a_job_that_has_started_another_is_known_by_any_id_and_without_tokens(ne
 
     assert client.job(order.result(LONG_S)).info().started_by == f"job/{order.id}"
     assert order.info().has_started_work
+
+
+def test_a_function_that_fails_only_after_the_verdict_is_repeated_too(new_shop, tmp_path: Path):
+    _, shop = new_shop()
+    source = """
+import time
+@tiflow.task
+def slow(gate="/"):
+    while not os.path.exists(gate):
+        time.sleep(0.05)
+    return work()
+"""
+    shop.good = shop.client.apps.deploy(shop.edition("good", source)).version
+    with shop.traffic("mail", "slow"):
+        pass
+    shop.settle()
+    with ThreadPoolExecutor(1) as threads:
+        guarded = threads.submit(shop.client.apps.deploy, shop.edition("bad", source), guard="10m", retry_failed=True)
+        eventually(lambda: shop.client.apps.get("shop").version != shop.good, LONG_S)
+        slow = shop.start("slow", str(tmp_path / "gate"))
+        eventually(lambda: slow.info().state == "running", LONG_S)
+        with shop.traffic("mail"):
+            eventually(lambda: shop.client.apps.get("shop").version == shop.good, LONG_S)
+            (tmp_path / "gate").touch()
+            guarded.result(2 * LONG_S)
+
+    assert slow.result(LONG_S) == 0

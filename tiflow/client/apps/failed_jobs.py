@@ -2,7 +2,7 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from msgspec.structs import replace
@@ -34,19 +34,19 @@ def retry_failed_jobs(
     done: Deployment,
     bar: ProgressBar,
     *,
-    functions: Collection[str] = (),
+    functions: Callable[[], Collection[str]] = tuple,
     dry_run: bool = False,
 ) -> Deployment:
     """Return the outcome of a rollback with the jobs that were repeated, and the ones that were left alone.
 
     Args:
-        functions: Take only the jobs that these functions have failed.
+        functions: Called once the running calls have ended. If it returns functions, only their jobs are taken.
     """
     repair = _Repair(client, name, done, bar)
     try:
         if not dry_run:
             repair.await_running_calls()
-        jobs = repair.harmless_jobs(functions)
+        jobs = repair.harmless_jobs(functions())
         if dry_run:
             repair.retried = [ChangedJob(job.id, job.uid) for job in jobs]
         else:

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 from math import log
 
 from msgspec.structs import replace
@@ -69,7 +70,9 @@ def guard(client: AnyClient, done: Deployment, watch_s: float, *, retry_failed: 
         if found.broken and watch.fails_alike(found.broken, before):
             return replace(found, rollback=restored, old_code_fails=True)
         if retry_failed:
-            restored = retry_failed_jobs(client, name, restored, bar, functions=found.broken)
+            restored = retry_failed_jobs(
+                client, name, restored, bar, functions=partial(watch.broken_in_the_end, found.broken)
+            )
         return replace(found, rollback=restored)
 
 
@@ -170,6 +173,11 @@ class _Guard:
             if abs(ratio) >= _CERTAIN or health.revision != before.revision:
                 break
         return ratio > 0
+
+    def broken_in_the_end(self, broken: tuple[str, ...]) -> tuple[str, ...]:
+        """Add the functions whose calls were still running at the verdict. No functions means that all are broken."""
+        _, self._new = next(self._looks(self._done.version, self._start, 0))
+        return broken and (*broken, *self._suspects())
 
     def _suspects(self) -> tuple[str, ...]:
         """Return the functions whose failure rate so far is above the usual, those with most failures first."""
