@@ -184,11 +184,12 @@ def _noting_errors(span: trace.Span) -> Iterator[None]:
         if reason is None and snoozes_in(error):
             span.set_attribute("tiflow.snoozed", value=True)
             return  # the span ends without an error; middleware cannot hide an exception from tiflow
-        if reason is not None or isinstance(error, Exception | SystemExit):
+        has_exited = isinstance(error, SystemExit) and not running.has_succeeded(error)  # older code may exit with 0
+        if reason is not None or has_exited or isinstance(error, Exception):
             span.set_attribute("error.type", reason or type(error).__qualname__)
         if reason is not None:  # OpenTelemetry itself notes only ordinary exceptions
             span.set_status(trace.StatusCode.ERROR, f"stopped: {reason}")
-        elif isinstance(error, SystemExit):
+        elif has_exited:
             span.set_status(trace.StatusCode.ERROR, describe(error))
         raise
 
