@@ -2,14 +2,7 @@
 class."""
 
 import asyncio
-from contextlib import closing
 from typing import Any
-
-
-def _find_class() -> Any:
-    """The class has no public name."""
-    with closing(asyncio.BaseEventLoop()) as loop:
-        return type(asyncio.gather(loop.create_future()))
 
 
 def _hash(future: Any) -> int:
@@ -28,5 +21,5 @@ def was_canceled(future: asyncio.Future[Any]) -> bool:
     return future.done() and (future.cancelled() or isinstance(future.exception(), asyncio.CancelledError))
 
 
-GatherFuture = _find_class()
+GatherFuture: Any = asyncio.tasks._GatheringFuture  # type: ignore[attr-defined]
 GatherFuture.__hash__ = _hash
