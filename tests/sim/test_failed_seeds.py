@@ -34,6 +34,7 @@ FAILURES: dict[str, list[Failure]] = {
         Failure(476608014104, "the model forbade deleting a skipped step with its input", "retries"),
         Failure(646797155858, "the mock of the model in a check of an upgrade could not count"),
         Failure(9530788442, "after a retry, the clock's origin moved to a step that was recorded later", "retries"),
+        Failure(1076334678168, "the model forgot that a quota had postponed a step until after the cancel"),
     ],
     "raft": [
         Failure(2000002278, "slow followers waited for a leader that had resigned and had room again"),

@@ -97,6 +97,7 @@ class Model:
         self._effects: dict[str, str] = {}  #: by key
         self._keys: dict[str, str] = {}  #: by effect
         self._fences: dict[str, int] = {}  #: by effect: the highest one
+        self._met_quota: set[int] = set()
         self._highest_fence = 0
         self._violation = ""
 
@@ -160,10 +161,12 @@ class Model:
 
     def check_grant(self, call: Call) -> None:
         state = self._state()
+        if any(attempt.message for attempt in call.attempts):  # a later suspension replaces that attempt
+            self._met_quota.add(call.uid)
         owner = state.calls.get(call.owner)
         if owner is not None and owner.cleanup_from and not call.request.id:
             has_decided = any(row.spec.kind == CANCELED for row in rows_of(state, owner.uid))
-            has_met_quota = any(attempt.message for attempt in owner.attempts)
+            has_met_quota = owner.uid in self._met_quota or any(attempt.message for attempt in owner.attempts)
             self.require(has_decided or has_met_quota, "a call starts between the cancel and Canceled", call)
 
     def check_start(self, fence: int) -> None:
