@@ -82,7 +82,27 @@ def notices_late():
     return failing.result()
 
 @tiflow.workflow
-def order(value=0): return mail(fine(value))
+def order(value=0):
+    fine(None)
+    return mail(value)
+
+@tiflow.task
+def price(): return 100 if os.environ["EDITION"] == "bad" else 1
+
+@tiflow.workflow
+def bills(): return mail(price())
+
+@tiflow.workflow
+def parent_of_bills(): return bills.submit().result()
+
+@tiflow.workflow
+def quote(): return price()
+
+@tiflow.workflow
+def bills_quote(): return mail(quote.submit().result())
+
+@tiflow.workflow
+def bills_started(): return mail(price.start().result())
 
 @tiflow.workflow
 def parent(): return order()
@@ -220,6 +240,10 @@ def test_a_job_that_could_do_harm_is_listed_and_not_repeated(new_shop):
         "lines_up": "step in_order that may have an ordered limit",
         "submits": "has started other work",
         "refunds": "step fine after the failure of mail",
+        "bills": "would keep the result of the step price",
+        "parent_of_bills": "a child would keep the result of the step price",
+        "bills_quote": "would keep the result of the step quote",
+        "bills_started": "would keep the result of the step",
     }
     harmless = [shop.start(name, id=name) for name in ("mail", "order", "parent", "starts_and_waits", "awaits")][:3]
     for name in reasons:

@@ -113,11 +113,6 @@ class _Repair:
                     self._leave(job, risk)
                 else:
                     harmless.append(job)
-        if runs := sum(job.step_counts is not None and job.step_counts.ended > 1 for job in harmless):
-            self.warnings += (
-                f"repeated workflows keep the results of their earlier steps, also of the withdrawn code: {runs:,}; "
-                "if those are wrong, `tiflow job retry ID --from STEP` computes them again",
-            )
         if others:
             again = f"`tiflow app rollback {self._name} {self._done.version} --retry-failed`"
             self.warnings += (f"jobs of other functions have failed too: {others:,}; {again} repeats them",)

@@ -30,6 +30,7 @@ from tiflow.views.steps import StepInfo
 STARTERS_MAX = 200
 _AWAITED = "another job may have awaited it, or taken it as an argument"
 _NO_EFFECT = ("end", "cancel", "canceled")  #: kinds of steps
+_COMPUTED = ("call", "job", "await")  #: kinds of steps whose value comes from a function
 
 
 class Judgment(NamedTuple):
@@ -129,6 +130,9 @@ class RetryRisks:
                 yield f"{it} has a step {step.name} that may have an ordered limit"
             if step.kind == "job" and step.state != "succeeded" and step.child:
                 yield from self._risks(step.child, 0, failed, is_child=True)
+        kept = (step for step in steps if step.kind in _COMPUTED and step.state == "succeeded")
+        for step in islice((step for step in kept if step.result != "None"), 1):
+            yield f"{it} would keep the result of the step {step.name}, which the withdrawn code may have computed"
         if first := min(failures, key=lambda step: step.ended_at_ms or 0, default=None):
             later = (
                 one for one in steps if one.number > first.number and one.began_at_ms >= (first.ended_at_ms or 0)
