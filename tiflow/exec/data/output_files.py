@@ -6,10 +6,10 @@ Standard library only: worker processes import this.
 import os
 import shutil
 import stat
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import BinaryIO, TypedDict
 
 from tiflow.errors import InvalidArgument
@@ -34,8 +34,9 @@ def collect(
 ) -> list[str]:
     """Move the matching files from `directory` to the new directory `kept`. The caller removes the remaining files.
 
-    Symbolic links are not moved, because they may point anywhere. A process that died may already have moved some of
-    the files. The files are synced to disk, because an empty or missing file could not be detected after a power cut.
+    Symbolic links are not moved, because they may point anywhere. If a matching link points into the directory, its
+    target is kept under its own name. A process that died may already have moved some of the files. The files are
+    synced to disk, because an empty or missing file could not be detected after a power cut.
 
     If the directory holds files that the client sent, `start` is the subdirectory in which the task started. Patterns
     are then relative to `start`, and unchanged files are skipped. `spared` lists files that the caller will keep.
@@ -50,16 +51,19 @@ def collect(
     left: list[str] = []
     beyond: list[str] = []
     unpacked_ns = end_ns(directory) if patterns and start is not None else None
-    for whole in _files(directory):
+    found = {whole: os.path.relpath(f"/{whole}", f"/{start}") if start else whole for whole in _files(directory)}
+    wanted = {whole for whole, name in found.items() if any(_matches(name, pattern) for pattern in split)}
+    linked = _targets_of_links(directory, wanted)
+    for whole, name in found.items():
         path = f"{directory}/{whole}"
         status = os.lstat(path)
         if start is not None and (is_unchanged(whole, status, unpacked_ns) or BYTECODE_DIR in whole.split("/")):
             continue
-        name = os.path.relpath(f"/{whole}", f"/{start}") if start else whole
+        is_wanted = whole in wanted or not linked.isdisjoint(accumulate(whole.split("/"), os.path.join))
         is_inside = stat.S_ISREG(status.st_mode) and not name.startswith("../")
         if stat.S_ISDIR(status.st_mode) and any(_matches(name, _up_to_stars(pattern)) for pattern in split):
             beyond.append(name)  # deeper than DEPTH_MAX
-        elif not (is_inside and any(_matches(name, pattern) for pattern in split)):
+        elif not (is_inside and is_wanted):
             if whole not in spared:
                 left.append(name)
                 left_size += status.st_size
@@ -92,6 +96,12 @@ def collect(
             remedy = "return their content, or use `start` with `outputs`"
         lines.append(f"removed with the task's directory: {_named(left)} ({left_size} bytes); {remedy}")
     return [f"tiflow: {line}" for line in lines]
+
+
+def _targets_of_links(directory: str, names: Iterable[str]) -> set[str]:
+    """Return where the symbolic links among these files lead, relative to `directory`."""
+    links = filter(os.path.islink, (f"{directory}/{name}" for name in names))
+    return {os.path.relpath(os.path.realpath(link), os.path.realpath(directory)) for link in links}
 
 
 def _sync(path: str) -> None:

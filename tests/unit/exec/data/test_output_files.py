@@ -18,3 +18,22 @@ def test_kept_files_and_their_directories_are_synced(tmp_path: Path, monkeypatch
 
     assert (tmp_path / "files/7/0.1/part/model").exists()
     assert synced == {path.stat().st_ino for path in (tmp_path / "files", *(tmp_path / "files").rglob("*"))}
+
+
+def test_a_matching_link_keeps_its_target_unless_that_lies_outside(tmp_path: Path):
+    directory, kept = tmp_path / "task", tmp_path / "kept"
+    (directory / "run-7").mkdir(parents=True)
+    for file in (directory / "epoch-9", directory / "run-7/model", directory / "run-70", tmp_path / "other"):
+        file.write_text("data")
+    for link, target in {
+        "last": "epoch-9",
+        "latest": directory / "run-7",
+        "leak": "../other",
+        "loop": "loop",
+    }.items():
+        (directory / link).symlink_to(target)
+
+    output_files.collect(str(directory), ["l*"], str(kept))
+
+    assert {str(path.relative_to(kept)) for path in kept.rglob("*")} == {"epoch-9", "run-7", "run-7/model"}
+    assert (tmp_path / "other").exists()
