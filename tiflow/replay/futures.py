@@ -4,6 +4,7 @@ from bisect import insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from concurrent.futures import CancelledError
+from enum import Enum
 from operator import attrgetter, indexOf
 from typing import Any, Never, Protocol
 from weakref import WeakSet, WeakValueDictionary
@@ -48,9 +49,16 @@ from tiflow.spec.steps import (
 )
 
 _FUTURE_REMEDY = "write `.result()` or `await` to wait for its value"
+_VALUES = (str, bytes, int, float, Enum)  #: a comparison with these means the future's value
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 #: what `asyncio.wait` needs of a started job
 _FOR_ASYNCIO = ("add_done_callback", "remove_done_callback", "done", "cancelled", "exception")
+
+
+def _is_same(future: object, other: object) -> bool:
+    if isinstance(other, _VALUES):
+        refuse_as_value(future, _FUTURE_REMEDY)
+    return future is other
 
 
 class AsyncWaits(Protocol):
@@ -181,6 +189,8 @@ class StepFuture(StepInput, Summarized, Future[Any]):
     def __bool__(self) -> bool:
         return refuse_as_value(self, _FUTURE_REMEDY)
 
+    __eq__ = _is_same
+
     def __hash__(self) -> int:
         return self._hash  # sets of futures have the same order in each replay
 
@@ -229,13 +239,6 @@ class SignalFuture(StepFuture):
         if not self.number:
             self._waiter.forward(self)
         return self.number
-
-    def __eq__(self, other: object) -> bool:
-        if isinstance(other, str | bool):
-            refuse_as_value(self, _FUTURE_REMEDY)
-        return self is other
-
-    __hash__ = StepFuture.__hash__
 
     def __repr__(self) -> str:
         return f"<signal {self.name}>"
@@ -294,6 +297,8 @@ class StartedJob(StepInput, Summarized, HasFuture[Any]):
 
     def __bool__(self) -> bool:
         return refuse_as_value(self, _FUTURE_REMEDY)
+
+    __eq__ = _is_same
 
     def __hash__(self) -> int:
         return self.number  # sets of jobs have the same order in each replay
