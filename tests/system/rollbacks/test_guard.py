@@ -83,6 +83,7 @@ def notices_late():
 
 @tiflow.workflow
 def order(value=0):
+    tiflow.now()
     fine(None)
     return mail(value)
 
@@ -94,6 +95,12 @@ def bills(): return mail(price())
 
 @tiflow.workflow
 def parent_of_bills(): return bills.submit().result()
+
+@tiflow.workflow
+def bills_later(total=None): return mail(total) if total else tiflow.continue_as_new(price())
+
+@tiflow.task
+def second_fails(number): return work() if number else price()
 
 @tiflow.workflow
 def quote(): return price()
@@ -243,6 +250,7 @@ def test_a_job_that_could_do_harm_is_listed_and_not_repeated(new_shop):
         "bills": "would keep the result of the step price",
         "parent_of_bills": "a child would keep the result of the step price",
         "bills_quote": "would keep the result of the step quote",
+        "bills_later": "would keep the arguments of its round",
         "bills_started": "would keep the result of the step",
     }
     harmless = [shop.start(name, id=name) for name in ("mail", "order", "parent", "starts_and_waits", "awaits")][:3]
@@ -252,6 +260,8 @@ def test_a_job_that_could_do_harm_is_listed_and_not_repeated(new_shop):
     reasons |= dict.fromkeys(
         ("argument", "second", "started-by-task", "started-by-workflow"), "another job may have awaited"
     )
+    halves = shop.client.function("shop/second_fails").start_map([0, 1])
+    reasons[halves.id] = "would keep the results of its finished items"
     signature = shop.celery.signature("late")
     sent = {
         "no acks_late": shop.celery.send_task("early"),

@@ -30,7 +30,7 @@ from tiflow.views.steps import StepInfo
 STARTERS_MAX = 200
 _AWAITED = "another job may have awaited it, or taken it as an argument"
 _NO_EFFECT = ("end", "cancel", "canceled")  #: kinds of steps
-_COMPUTED = ("call", "job", "await")  #: kinds of steps whose value comes from a function
+_SUSPECT = "which the withdrawn code may have computed"
 
 
 class Judgment(NamedTuple):
@@ -82,6 +82,8 @@ class RetryRisks:
         is_taken = job.uid in self._taken or job.id in self._taken_ids or is_cached_job(job.id)
         if not is_child and (is_taken or self._may_be_awaited(job)):
             yield _AWAITED
+        if job.is_map and job.succeeded:
+            yield f"{it} would keep the results of its finished items, {_SUSPECT}; if they are wrong, start a new map"
         if is_celery:
             yield from self._risks_of_message(job)
         if job.is_workflow:
@@ -130,9 +132,13 @@ class RetryRisks:
                 yield f"{it} has a step {step.name} that may have an ordered limit"
             if step.kind == "job" and step.state != "succeeded" and step.child:
                 yield from self._risks(step.child, 0, failed, is_child=True)
-        kept = (step for step in steps if step.kind in _COMPUTED and step.state == "succeeded")
-        for step in islice((step for step in kept if step.result != "None"), 1):
-            yield f"{it} would keep the result of the step {step.name}, which the withdrawn code may have computed"
+        if any(step.kind == "continue" for step in steps):
+            yield f"{it} would keep the arguments of its round, {_SUSPECT}; if they are wrong, start a new run"
+        for step in islice(filter(_has_computed_value, steps), 1):
+            yield (
+                f"{it} would keep the result of the step {step.name}, {_SUSPECT}; if that is wrong, retry with "
+                f"`--from {step.name}`"
+            )
         if first := min(failures, key=lambda step: step.ended_at_ms or 0, default=None):
             later = (
                 one for one in steps if one.number > first.number and one.began_at_ms >= (first.ended_at_ms or 0)
@@ -163,3 +169,9 @@ class RetryRisks:
         data = self._client.services.masters.call(GetCatalog(self._name))
         tasks = msgpack.decode(data, type=Catalog).tasks if data else {}
         return {function_name(name) for name, task in tasks.items() if task.has_handler}
+
+
+def _has_computed_value(step: StepInfo) -> bool:
+    """A value that is not shown may be anything."""
+    is_of_function = step.kind in ("call", "job", "await") and step.name != "tiflow.now"
+    return is_of_function and step.state == "succeeded" and step.result != "None"
