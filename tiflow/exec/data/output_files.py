@@ -54,12 +54,15 @@ def collect(
     found = {whole: os.path.relpath(f"/{whole}", f"/{start}") if start else whole for whole in _files(directory)}
     wanted = {whole for whole, name in found.items() if any(_matches(name, pattern) for pattern in split)}
     linked = _targets_of_links(directory, wanted)
-    for whole, name in found.items():
+    for whole in sorted(found, key=lambda whole: whole not in wanted):  # targets of links get only the room left
+        name = found[whole]
         path = f"{directory}/{whole}"
         status = os.lstat(path)
         if start is not None and (is_unchanged(whole, status, unpacked_ns) or BYTECODE_DIR in whole.split("/")):
             continue
-        is_wanted = whole in wanted or not linked.isdisjoint(accumulate(whole.split("/"), os.path.join))
+        is_full = files == FILES_MAX or size + status.st_size > BYTES_MAX
+        path_and_parents = accumulate(whole.split("/"), "{}/{}".format)
+        is_wanted = whole in wanted or not (is_full or linked.isdisjoint(path_and_parents))
         is_inside = stat.S_ISREG(status.st_mode) and not name.startswith("../")
         if stat.S_ISDIR(status.st_mode) and any(_matches(name, _up_to_stars(pattern)) for pattern in split):
             beyond.append(name)  # deeper than DEPTH_MAX
@@ -67,7 +70,7 @@ def collect(
             if whole not in spared:
                 left.append(name)
                 left_size += status.st_size
-        elif files == FILES_MAX or size + status.st_size > BYTES_MAX:
+        elif is_full:
             beyond.append(name)
         else:
             files, size = files + 1, size + status.st_size

@@ -136,8 +136,8 @@ def _check_titles(text: str, above: list[list[str]], separator: str) -> None:
 def _check_is_no_note(sample: list[list[str]], titles: int, number: int) -> None:
     """Raise ValueError if the header may be a row of a table of one column, beside which someone has typed a note."""
     below = [len(row) - row.count("") for row in sample[titles + 1 :]]
-    is_narrow = len(sample[titles]) == 2 and len(below) > 2  # one title is common, so it needs more evidence
-    if titles > (0 if is_narrow else 1) and (2 * below.count(1) > len(below) or not below):
+    is_unusual = titles > 1 or (titles and len(below) > 2)  # one title is common, so it needs more evidence
+    if is_unusual and (2 * below.count(1) > len(below) or not below):
         raise ValueError(
             f"row {number} may be the header, or a row of a single column with a note beside it; remove the rows "
             "above the header, or give the column of the note a name in the first row"

@@ -37,3 +37,16 @@ def test_a_matching_link_keeps_its_target_unless_that_lies_outside(tmp_path: Pat
 
     assert {str(path.relative_to(kept)) for path in kept.rglob("*")} == {"epoch-9", "run-7", "run-7/model"}
     assert (tmp_path / "other").exists()
+
+
+def test_the_target_of_a_link_displaces_no_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(output_files, "FILES_MAX", 2)
+    for name in ("data/1", "data/2", "out/model"):
+        (tmp_path / "task" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "task" / name).touch()
+    (tmp_path / "task/out/data").symlink_to("../data")
+
+    (line,) = output_files.collect(str(tmp_path / "task"), ["out"], str(tmp_path / "kept"))
+
+    assert (tmp_path / "kept/out/model").exists()
+    assert "data/2" in line

@@ -99,6 +99,7 @@ def test_a_typed_table(text: str, expected: list[dict[str, str]]):
         ("name\na\tb\nc\td\n", "row 1 may be a title"),
         ("Email,\nann,\nbob,\ncy,called\ndi,\n", "row 4 may be the header, or a row of a single column"),
         ("Email,\nann,called\nbob,\ncy,\ndi,\n", "row 2 may be the header"),
+        ("Email,,\nann,,called\nbob,,\ncy,,\ndi,,\n", "row 2 may be the header"),
         ("Email,\nann,\nbob,called\n", "row 3 may be the header"),
         ("id,url\r\n1,https://example.org/?page=******\r\n", "line 2 has a value that tiflow has masked"),
         ('id,call\n1,"{""token"":******}"\n', "line 2 has a value that tiflow has masked"),
