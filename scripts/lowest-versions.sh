@@ -6,7 +6,9 @@ cd "$(dirname "$0")/.."
 directory=.tools/lowest-versions
 python=$directory/bin/python
 rm -rf "$directory"
-.venv/bin/uv venv --quiet --python .venv/bin/python "$directory"
+# Old releases have no wheels for a new Python.
+oldest=$(.venv/bin/python -c 'from tests.support.pythons import PYTHONS, python_of; print(python_of(PYTHONS[0]))')
+.venv/bin/uv venv --quiet --python "$oldest" "$directory"
 .venv/bin/uv pip install --quiet --compile-bytecode --python "$python" --resolution lowest-direct -r pyproject.toml
 grep -oE '^(pytest|pytest-asyncio|hypothesis|pyyaml)==[^ ]+' requirements-dev.lock |
     .venv/bin/uv pip install --quiet --python "$python" -r -

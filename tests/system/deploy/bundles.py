@@ -22,6 +22,11 @@ def call(*argv: str | Path, code: int = 0, env: dict[str, str] | None = None, in
     return done.stderr if code else done.stdout
 
 
+def pinned(name: str) -> str:
+    """Return the locked release that the oldest Python gets. The machines may have an older Python than the tests."""
+    return re.findall(rf"(?m)^{name}==\S+", (REPOSITORY / "requirements-dev.lock").read_text())[0]
+
+
 def download_wheels(directory: Path, *requirements: str | Path, python: str = DEBIAN_PYTHON) -> Path:
     call(sys.executable, "-m", "pip", "--python", python, "wheel", "-w", directory, *requirements)
     return directory

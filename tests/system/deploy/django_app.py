@@ -6,16 +6,16 @@ install_sh_with_systemd.py runs this check under the systemd units, and live.py 
 import json
 import shutil
 from collections.abc import Callable
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from tests.support.pythons import UV
+from tests.system.deploy.bundles import call, pinned
 from tests.system.deploy.closed import HAS_LANDLOCK
 from tests.system.deploy.pods import until
 
 DATA_DIR: Final = "/var/lib/tiflow/executor"
 PACKAGES: Final = ("django", "asgiref", "sqlparse")  #: the image does not contain them
-UNUSED: Final = shutil.ignore_patterns("LC_MESSAGES", "admin", "gis")  #: most of the files of Django
 #: It has no key `fork`.
 PYPROJECT: Final = """
 [tool.tiflow]
@@ -69,10 +69,7 @@ class Deployment(NamedTuple):
 
 
 def check_django_app(site: Deployment) -> None:
-    for name in PACKAGES:
-        spec = find_spec(name)
-        assert spec is not None
-        shutil.copytree(Path(str(spec.origin)).parent, site.marks / "packages" / name, ignore=UNUSED)
+    call(*UV, "pip", "install", "--link-mode=copy", "--target", site.marks / "packages", *map(pinned, PACKAGES))
     server = site.deploy("site", "first")
     site.deploy("stranger", "other")
 

@@ -10,12 +10,11 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.metadata import version
 from pathlib import Path
 
 from tests.support.cluster import eventually
 from tests.support.packages import DEBIAN, debian_package
-from tests.system.deploy.bundles import download_wheels
+from tests.system.deploy.bundles import download_wheels, pinned
 from tests.system.deploy.machines import WITHIN_S, Machine
 
 PACKAGES = ("celery", "django", "gunicorn", "psycopg", "psycopg-binary")
@@ -78,7 +77,7 @@ with psycopg.connect("postgresql://shop:hunter2@127.0.0.1/postgres") as database
 def gather_software(shared: Path) -> None:
     """Put the app, its packages and PostgreSQL into the directory that the machines know as /shared."""
     shutil.copytree(Path(__file__).with_name("celery-shop"), shared / "celery-shop")
-    download_wheels(shared / "shop-wheels", *(f"{name}=={version(name)}" for name in PACKAGES))
+    download_wheels(shared / "shop-wheels", *map(pinned, PACKAGES))
 
     variables = debian_package("postgresql")
     unpacked = DEBIAN / "postgresql/root"

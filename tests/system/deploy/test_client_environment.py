@@ -13,7 +13,7 @@ from tests.system.clients.client_only import CLIENT, runner
 
 pytestmark = pytest.mark.tier(3)
 
-PINS = ("sqlalchemy==1.4.54", "grpcio==1.71.0")
+PINS = ("sqlalchemy==1.4.54",)
 APP = """
 import celery, sqlalchemy
 

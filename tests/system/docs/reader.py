@@ -203,6 +203,8 @@ class Reader:
             file.unlink()
         elif block.kind == "python fragment":
             compile(text, "fragment", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+        elif block.kind == "json":
+            json.loads(text)
         elif block.kind == "toml fragment":
             tomllib.loads(text)
         else:
