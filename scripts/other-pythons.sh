@@ -20,7 +20,8 @@ install_python() { # VERSION
         echo "micromamba is not installed; install it, or name an interpreter in TIFLOW_TEST_PYTHON" >&2
         exit 1
     fi
-    micromamba create --quiet --yes --prefix "$scratch/python-$1" --override-channels --channel conda-forge "python=$1"
+    flock "$(command -v micromamba)" \
+        micromamba create --quiet --yes --prefix "$scratch/python-$1" --override-channels --channel conda-forge "python=$1"
     python=$scratch/python-$1/bin/python
 }
 

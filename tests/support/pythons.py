@@ -42,10 +42,11 @@ def conda_environment(version: str, *packages: str, client: bool = True) -> Path
     """Return the directory of a conda environment with `packages`, and by default this checkout's tiflow-client."""
 
     def create(directory: Path) -> None:
-        if not shutil.which("micromamba"):
+        if not (program := shutil.which("micromamba")):
             raise InstallError(f"Python {version} comes from conda-forge: install micromamba")
         options = ["--quiet", "--yes", "--override-channels", "--channel=conda-forge"]
-        _run("micromamba", "create", *options, "--prefix", directory, f"python={version}", *packages)
+        alone = ("flock", program)  # see tests/system/deploy/conda-python.sh
+        _run(*alone, program, "create", *options, "--prefix", directory, f"python={version}", *packages)
 
     return _environment(f"conda-{version}-{_short_digest(sorted(packages))}", create, client)
 

@@ -13,7 +13,9 @@ if ! command -v micromamba >/dev/null; then
 fi
 umask 022
 install_python() { # ARCH DIRECTORY OPTION...
-    micromamba create --quiet --yes --override-channels --channel conda-forge --always-copy --no-pyc \
+    # Two runs of micromamba that unpack the same package into its cache get in each other's way.
+    flock "$(command -v micromamba)" \
+        micromamba create --quiet --yes --override-channels --channel conda-forge --always-copy --no-pyc \
         --platform "${platforms[$1]}" --prefix "$2" "${@:3}" "python=$version" pip
 }
 install_python "$arch" "$root$prefix" --relocate-prefix $prefix
