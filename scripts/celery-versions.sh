@@ -15,7 +15,7 @@ install() { # DIRECTORY RESOLUTION
     .venv/bin/uv venv --quiet --python .venv/bin/python "$1"
     "${pip[@]}" --resolution "$2" "celery[redis]$supported" "kombu>=5" # the newest kombu refuses an old redis
     version=$("$python" -c 'import celery; print(celery.__version__)')
-    grep -oE '^(django|django-celery-results|gevent|hypothesis|pydantic|pytest|pytest-asyncio|sentry-sdk)==[^ ]+' \
+    grep -oE '^(django|django-celery-results|gevent|hypothesis|pydantic|pytest|pytest-asyncio|sentry-sdk)==[^\]+' \
         requirements-dev.lock | "${pip[@]}" -r - -r pyproject.toml "celery==$version" pytest-timeout==2.4.0
     "${pip[@]}" pytest-subtests==0.15.0 # the tests of Celery 5.5 import it
     "$python" scripts/register-checkout.py

@@ -10,7 +10,7 @@ rm -rf "$directory"
 oldest=$(.venv/bin/python -c 'from tests.support.pythons import PYTHONS, python_of; print(python_of(PYTHONS[0]))')
 .venv/bin/uv venv --quiet --python "$oldest" "$directory"
 .venv/bin/uv pip install --quiet --compile-bytecode --python "$python" --resolution lowest-direct -r pyproject.toml
-grep -oE '^(pytest|pytest-asyncio|hypothesis|pyyaml)==[^ ]+' requirements-dev.lock |
+grep -oE '^(pytest|pytest-asyncio|hypothesis|pyyaml)==[^\]+' requirements-dev.lock |
     .venv/bin/uv pip install --quiet --python "$python" -r -
 "$python" scripts/register-checkout.py
 

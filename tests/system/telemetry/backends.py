@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import urlopen
 
@@ -53,8 +54,12 @@ def running(*argv: object, **variables: object) -> Iterator[None]:
 
 
 def get(url: str, **query: object) -> Any:
-    with urlopen(f"{url}?{urlencode(query)}", timeout=60) as response:
-        return json.load(response)
+    try:
+        with urlopen(f"{url}?{urlencode(query)}", timeout=60) as response:
+            return json.load(response)
+    except HTTPError as error:
+        error.close()  # or Python warns about the open response
+        raise
 
 
 @contextmanager
