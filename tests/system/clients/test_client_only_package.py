@@ -104,7 +104,7 @@ def test_the_small_wheel_works_with_only_its_dependencies(cluster: Cluster, tmp_
 
 
 def test_commands_work_or_refuse_without_what_windows_lacks(cluster: Cluster, tmp_path: Path):
-    of_linux = " ".join(one.name for one in map(Requirement, dependencies(REPOSITORY)) if one.marker)
+    of_linux = " ".join(one.name for one in map(Requirement, dependencies(REPOSITORY)) if "linux" in str(one.marker))
     code = AS_ON_WINDOWS + "import tiflow.client.starting.new_jobs, tiflow.types, tiflow.testing" + COMMANDS
 
     done = runner(cluster, tmp_path, sys.executable)("-c", code, of_linux, *OF_CLIENTS, *OF_SERVERS)
