@@ -5,6 +5,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from concurrent.futures import CancelledError
 from enum import Enum
+from numbers import Number
 from operator import attrgetter, indexOf
 from typing import Any, Never, Protocol
 from weakref import WeakSet, WeakValueDictionary
@@ -49,7 +50,7 @@ from tiflow.spec.steps import (
 )
 
 _FUTURE_REMEDY = "write `.result()` or `await` to wait for its value"
-_VALUES = (str, bytes, int, float, Enum)  #: a comparison with these means the future's value
+_VALUES = (str, bytes, list, dict, Number, Enum)  #: a comparison with these means the future's value
 _REMEDY = "use its methods result, exception and done, or tiflow.wait, tiflow.gather and tiflow.as_completed"
 #: what `asyncio.wait` needs of a started job
 _FOR_ASYNCIO = ("add_done_callback", "remove_done_callback", "done", "cancelled", "exception")

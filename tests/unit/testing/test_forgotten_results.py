@@ -25,6 +25,7 @@ SLIPS = [
     "if tiflow.signal('amount') == 0: return",
     "if is_paid.submit() == 'fraud': return",
     "if is_paid.start() in ('fraud', 'late'): return",
+    "if is_paid.submit() == []: return",
     "if is_paid.submit(): pass",
     "if is_paid.start(): pass",
     "if all(is_paid.map([1, 2])): pass",
